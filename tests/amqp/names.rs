@@ -158,9 +158,10 @@ fn commands_for_topics_and_groups_accept_a_stored_name() {
     let acl = run(&broker, &format!("acl create User:ann read {stored}"));
     assert!(acl.code == Some(2) && acl.stderr.contains("and then '--'"), "{}", acl.stderr);
 
-    for (line, complaint) in
-        [(format!("search {stored} --frist"), "'--frist'"), (format!("search copied {stored}"), &stored)]
-    {
+    for (line, complaint) in [
+        (format!("search {stored} --frist"), "'--frist'"),
+        (format!("topic copy copied copied {stored}"), &stored),
+    ] {
         let refused = run(&broker, &line);
         assert!(refused.code == Some(2) && refused.stderr.contains(complaint), "{}", refused.stderr);
     }

@@ -385,7 +385,8 @@ fn a_filter_applies_to_encoded_records_with_decode() {
     succeed(at, "produce orders --schema latest", "{\"cents\": 1}\n{\"cents\": -1}\n");
 
     let line = "topic copy orders refunds --where cents<0";
-    assert!(succeed(at, line, "").stderr.contains("--decode filters them as JSON"));
+    let undecided = super::run_with(at, line, "");
+    assert!(undecided.code == 1 && undecided.stderr.contains("--decode is needed"), "{undecided:?}");
     succeed(at, &format!("{line} --decode"), "");
     assert_eq!(records_by(at, "refunds", "key")["null"], records_by(at, "orders", "key")["null"][1..]);
 }

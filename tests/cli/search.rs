@@ -50,7 +50,11 @@ fn records_are_found_by_key_header_field_and_text() {
 
     for (flags, expected) in [
         ("--key ann", "0:0,0:1"),
-        ("--key bob", "1:0"),
+        ("--key Bob", "1:0"),
+        ("--where city=kyoto --ignore-case", "1:0,0:1"),
+        ("--where city!=Oslo", "1:0,0:1"),
+        ("--where city=Oslo --invert", "1:0,0:1,2:0"),
+        ("--undecodable", "2:0"),
         ("--header version=2.4", "1:0"),
         ("--where cents<0", "1:0,0:1"),
         ("--where cents<0 --key ann", "0:1"),
@@ -64,14 +68,16 @@ fn records_are_found_by_key_header_field_and_text() {
         assert_eq!(places(&format!("sought {flags}")), expected, "{flags}");
     }
 
-    let table = run_ok("search sought --key bob").stdout;
+    let table = run_ok("search sought --key Bob").stdout;
     let cells: Vec<&str> = table.split_whitespace().take(10).collect();
     assert_eq!(
         cells.join(" "),
         "TOPIC PARTITION OFFSET TIMESTAMP KEY VALUE sought 1 0 2026-02-14T00:00:02.000Z"
     );
 
-    assert_ends(&run("search sought --key bob --match-case"), 7, "no record of 'sought' matches");
+    assert_ends(&run("search sought --key bob"), 7, "no record of 'sought' matches");
+    assert_ends(&run("search sought --where city=kyoto"), 7, "no record of 'sought' matches");
+    assert_ends(&run("search sought --where city<>Oslo"), 2, "'<>' is not an operator");
     assert_ends(&run("search sought --where cents"), 2, "--where");
     assert_ends(&run("search sought -p 3"), 3, "no such partition");
 }
@@ -143,7 +149,7 @@ fn encoded_records_are_searched_as_json_with_decode() {
     assert_eq!(run("schema register orders-value -", schema).code, 0);
     assert_eq!(run("produce orders --schema latest", "{\"cents\": 1}\n{\"cents\": -1}\n").code, 0);
 
-    assert_ends(&run("search orders --where cents<0", ""), 7, "--decode searches them as JSON");
+    assert_ends(&run("search orders --where cents<0", ""), 1, "--decode is needed");
 
     let found = rows(&run("search orders --where cents<0 --decode -O json", ""));
     assert_eq!(found.len(), 1);
@@ -249,4 +255,76 @@ fn repeated_conditions_must_all_hold() {
 
     run_ok("topic copy repeated repeated-copy -H a -H b");
     assert_eq!(places("repeated-copy"), "0:0");
+}
+
+#[test]
+fn consume_search_and_copy_select_the_same_records() {
+    fill(shared(), "alike.a", &[record(0, 1, "cus_aB", "one"), record(0, 3, "cus_Ab", "three")]);
+    fill(shared(), "alike.b", &[record(0, 2, "cus_aB", "two")]);
+    fill(shared(), "alike-copy", &[record(1, 0, "other", "zero")]);
+    let printed = |line: &str| run_ok(&format!("{line} -f %v,")).stdout;
+
+    assert_eq!(printed("search alike.*"), "one,two,three,");
+    assert_eq!(printed("search alike.b alike.a --reverse -n 2"), "three,two,");
+    assert_eq!(printed("search alike.* --key cus_aB --invert"), "three,");
+    assert_eq!(printed("consume alike.* -e --key cus_aB --invert"), "three,");
+    run_ok("topic copy alike.a alike-copy --key cus_aB --yes");
+    assert_eq!(printed("consume alike-copy -e -p 0"), "one,");
+
+    assert_ends(&run("consume alike.a -e -g alike --key cus_aB"), 2, "a group cannot filter");
+    assert_ends(&run("consume alike.a -e -g alike -f yaml"), 2, "would print nothing of the records");
+    assert_eq!(
+        run_ok("consume alike.a -e --format json").stdout,
+        run_ok("consume alike.a -e --jsonl").stdout
+    );
+}
+
+#[test]
+fn conditions_follow_the_schema_and_name_what_does_not_decode() {
+    let broker = Broker::ephemeral();
+    let run = |line: &str, input: &str| run_with(&broker.bootstrap, line, input);
+    let schema = json!({"type": "record", "name": "Order", "fields": [
+        {"name": "at", "type": {"type": "long", "logicalType": "timestamp-micros"}},
+        {"name": "day", "type": ["null", {"type": "int", "logicalType": "date"}]},
+        {"name": "total", "type": {"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 2}},
+    ]});
+    let orders = r#"{"at": 1750000000000001, "day": 1, "total": "12345678901234567890.10"}
+{"at": 1780000000000000, "day": null, "total": "0.50"}
+"#;
+    assert_eq!(run("topic create orders again copy --partitions 1", "").code, 0);
+    assert_eq!(run("schema register orders-value -", &schema.to_string()).code, 0);
+    assert_eq!(run("produce orders --schema latest", orders).code, 0);
+
+    let exported = run("consume orders -e --decode --jsonl", "").stdout;
+    let first =
+        r#""value":{"at":"2025-06-15T15:06:40.000001Z","day":"1970-01-02","total":12345678901234567890.10}"#;
+    assert!(exported.contains(first), "{exported}");
+    assert_eq!(run("search orders --decode --jsonl", "").stdout, exported);
+    assert_eq!(run("produce again --jsonl --schema 1", &exported).code, 0);
+    let stored = |topic: &str| run(&format!("consume {topic} -e -f %d:%v{{hex}},"), "").stdout;
+    assert_eq!(stored("again"), stored("orders"));
+
+    // No schema has the ID 9.
+    assert_eq!(run("produce orders --jsonl", r#"{"value": {"base64": "AAAAAAk="}}"#).code, 0);
+    for reader in ["search orders", "consume orders -e"] {
+        let select = |flags: &str| run(&format!("{reader} --decode -f %o, {flags}"), "");
+        for (flags, offsets) in [
+            ("--where at<2026-01-01T00:00:00Z", "0,"),
+            ("--where at<2026-01-01 --invert", "1,"),
+            ("--where day=1970-01-02", "0,"),
+        ] {
+            let ran = select(flags);
+            assert_ends(&ran, 1, "orders-0, offset 2: the conditions cannot be applied: schema 9");
+            assert_eq!(ran.stdout, offsets, "{reader} {flags}");
+        }
+
+        let undecodable = select("--undecodable");
+        assert_eq!((undecodable.code, &*undecodable.stdout), (0, "2,"), "{reader}");
+        let misspelt = select("--where totl>1");
+        assert!(misspelt.code != 0 && misspelt.stderr.contains("has the field 'totl'"), "{misspelt:?}");
+    }
+
+    assert_ends(&run("topic copy orders copy --decode --where totl>1", ""), 2, "has the field 'totl'");
+    assert_ends(&run("topic copy orders copy --decode --where total<1", ""), 1, "orders-0, offset 2");
+    assert_eq!(run("consume copy -e -f %o,", "").stdout, "0,");
 }

@@ -135,7 +135,7 @@ fn case(client: &mut Command) -> Nodes {
         assert_eq!(records.len(), 2, "{printed}");
         let id = records[0]["value_schema_id"].as_i64().expect("a schema ID");
         for record in &records {
-            assert_eq!(parse(record["value"].as_str().expect("a string")), parse(ORDER), "{printed}");
+            assert_eq!(record["value"], parse(ORDER), "{printed}");
             assert_eq!(record["value_schema_id"], id, "{printed}");
         }
         id

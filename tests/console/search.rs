@@ -171,13 +171,19 @@ fn one_direction_is_the_reverse_of_the_other_if_timestamps_are_equal() {
 fn comparisons_are_joined_and_may_also_be_text() {
     let broker = start(&[]);
     let values = [r#"{"city":"Kyoto","cents":5000}"#, r#"{"city":"Kyoto","cents":7}"#, "paid cents=7"];
-    produce(&broker.http, "t", values.map(|it| json!({"partition": 0, "value": it})));
+    produce(
+        &broker.http,
+        "t",
+        values.map(|it| json!({"partition": 0, "value": it, "headers": {"trace": "ab12"}})),
+    );
     for (request, offsets) in [
         (json!({"field": "city = Kyoto and cents > 4000"}), json!([0])),
         (json!({"field": "cents = 7 or cents = 5000"}), json!([1, 0])),
         (json!({"text_or_field": "cents=7"}), json!([2, 1])),
         (json!({"text_or_field": "paid"}), json!([2])),
         (json!({"text": "cents=7"}), json!([2])),
+        (json!({"text_or_field": "trace=ab12"}), json!([2, 1, 0])),
+        (json!({"field": "cents = 7", "invert": true}), json!([2, 0])),
     ] {
         assert_eq!(each(&all(&broker.http, "t", request.clone()).0.into(), "offset"), offsets, "{request}");
     }

@@ -284,7 +284,7 @@ fn routes_schedules_and_wills_keep_the_groups_of_their_author() {
     assert_eq!(each(&routes(), "suspended"), json!([null, null]));
     assert!(admin.ok(node, "queue routes").contains("GROUPS"));
     eventually("the schedule submits a job", || {
-        admin.ok(node, "consume reports -o start -e -f x").contains('x')
+        admin.ok(node, "consume reports -o start -e -f x%o").contains('x')
     });
     let mut watcher = admin.mqtt(node, None);
     watcher.subscribe("wills/#", 1);

@@ -1,9 +1,11 @@
 //! Paging through a topic, and searching it: `POST /v1/topics/{topic}/search`.
 
+use std::ops::Not;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// All conditions that are given must hold. Text is compared in any case, unless `match_case` is set.
+/// All conditions that are given must hold. Only `text` and `text_or_field` ignore case by default.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -30,9 +32,22 @@ pub struct SearchRequest {
     pub field: Option<String>,
     /// Up to 8 further conditions like `field`.
     pub fields: Vec<String>,
-    /// Matches the records that either `text` or `field` would.
+    /// Matches the records that `text`, `field` or `header` would.
     pub text_or_field: Option<String>,
     pub match_case: bool,
+    /// Ignore case also in headers, and in the values of fields. Keys always compare exactly.
+    // This field and the next three are left out unless they are set, because 0.3.0 rejects them.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub ignore_case: bool,
+    /// Only records that do not decode with their schema, or whose value has none and is not JSON. Implies `decode`.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub undecodable: bool,
+    /// Return the records that fail a condition, which includes those that lack a compared field.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub invert: bool,
+    /// With `decode`, show Avro's decimals as numbers, and its dates and timestamps in the format of RFC 3339.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub typed: bool,
     /// Match and show keys and values that name a schema as JSON text.
     pub decode: bool,
     /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
@@ -52,6 +67,43 @@ pub struct SearchPage {
     pub remaining: i64,
     /// Partitions that could not be read, whose records are missing.
     pub unavailable: Vec<i32>,
+    /// `None` from a broker of version 0.3.0, which does not tell.
+    pub undecided: Option<Undecided>,
+}
+
+/// The records that the conditions could not be applied to, for example because they do not decode. They may or may
+/// not match.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Undecided {
+    pub count: u64,
+    /// The first ten of them.
+    pub records: Vec<UndecidedRecord>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct UndecidedRecord {
+    pub partition: i32,
+    pub offset: i64,
+    pub reason: String,
+}
+
+impl Undecided {
+    const MAX_NAMED: usize = 10;
+
+    pub fn add(&mut self, partition: i32, offset: i64, reason: String) {
+        self.count += 1;
+        if self.records.len() < Self::MAX_NAMED {
+            self.records.push(UndecidedRecord { partition, offset, reason });
+        }
+    }
+
+    pub fn append(&mut self, later: Self) {
+        self.count += later.count;
+        self.records.extend(later.records);
+        self.records.truncate(Self::MAX_NAMED);
+    }
 }
 
 #[derive(Debug, Deserialize)]

@@ -64,6 +64,8 @@ pub struct Fetched {
     /// Total size of the fetched batches.
     pub bytes: usize,
     pub next_offset: i64,
+    /// The offset of the first returned record that is in a transaction.
+    pub first_transactional: Option<i64>,
     /// Whether the log has lost its records from `next_offset` on, so that the position moves back.
     pub is_truncated: bool,
     /// The position after each batch.
@@ -117,6 +119,7 @@ impl Fetched {
             count: 0,
             bytes: 0,
             next_offset,
+            first_transactional: None,
             is_truncated: false,
             batch_ends: Vec::new(),
             offline: None,
@@ -669,6 +672,10 @@ fn take(
         .collect();
     let mut fetched = Fetched { bytes: bytes.len(), ..Fetched::empty(partition, position) };
     for (batch, is_visible) in records::batches(bytes, aborted).map_err(corrupt)? {
+        if is_visible && batch.header().is_transactional() && batch.next_offset() > fetched.next_offset {
+            fetched.first_transactional.get_or_insert(batch.base_offset().max(fetched.next_offset));
+        }
+
         let Fetched { partition: place, records, batches, count, next_offset, .. } = &mut fetched;
         if is_visible && options.decode {
             records::for_each(&batch, |record| {

@@ -1,6 +1,7 @@
 //! Record-level helpers for the code that looks inside batches: queues, HTTP and the CLI.
 
 pub mod bounded;
+pub mod field_time;
 pub mod json;
 pub mod json_errors;
 pub mod json_parts;

@@ -113,6 +113,9 @@ pub(super) struct ReadParams {
     /// Show keys and values that name a schema as JSON text. The filter then applies to that text.
     #[serde(default)]
     decode: bool,
+    /// With `decode`, show Avro's decimals as numbers, and its dates and timestamps in the format of RFC 3339.
+    #[serde(default)]
+    typed: bool,
     /// `read_committed` (the default), or `read_uncommitted` to include the records of open and aborted transactions.
     isolation: Option<String>,
     /// Maximum number of records per response (default 100, at most 10000).
@@ -137,6 +140,11 @@ pub(super) fn limit_of(limit: usize) -> Result<usize, ServiceError> {
         return Err(ServiceError::invalid(format!("limit={limit} must be from 1 to {MAX_RECORDS}")));
     }
     Ok(limit)
+}
+
+/// The style that the parameter `typed` selects.
+pub(super) fn json_style(typed: bool) -> JsonStyle {
+    if typed { JsonStyle::Typed } else { JsonStyle::Plain }
 }
 
 /// Parses the parameter `isolation`.
@@ -166,7 +174,7 @@ impl ReadParams {
         let cursor = Cursor::open(user, topic, self.partition, start, reads_committed).await?;
         Ok(Cursor {
             filter: self.filter.unwrap_or_default(),
-            decodes: self.decode.then_some(JsonStyle::Plain),
+            decodes: self.decode.then_some(json_style(self.typed)),
             ..cursor
         })
     }

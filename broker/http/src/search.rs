@@ -1,7 +1,7 @@
 //! The endpoint that pages through a topic in either direction, and searches it.
 
-use alluvium_api::search::{SearchRequest, TransactionOutcome};
-use alluvium_formats::records::matcher::Matcher;
+use alluvium_api::search::{SearchRequest, TransactionOutcome, Undecided};
+use alluvium_formats::records::matcher::{IgnoreCase, Matcher};
 use alluvium_service::{
     error::ServiceError,
     operations::{
@@ -17,7 +17,7 @@ use crate::{
     body::Sent,
     openapi::routes,
     parameters::Path,
-    reading::{Record, reads_committed},
+    reading::{Record, json_style, reads_committed},
 };
 
 /// The longest text to search for.
@@ -47,6 +47,7 @@ struct SearchPage {
     /// Partitions that could not be read, whose records are missing. One that was unavailable when the search began is
     /// listed on every page, and has `?` for its offset in `next` and `first`.
     unavailable: Vec<i32>,
+    undecided: Undecided,
 }
 
 #[derive(Serialize)]
@@ -76,7 +77,7 @@ async fn search_records(
     let topic = find(&user, &topic, /* auto_create */ false).await?;
     let search = Search {
         matcher: matcher_of(&request).map_err(ServiceError::invalid)?.into(),
-        decodes: request.decode,
+        decodes: (request.decode || request.undecodable).then_some(json_style(request.typed)),
         reads_committed: reads_committed(request.isolation.as_deref())?,
         is_backward: !request.forward,
         from: request.from,
@@ -100,6 +101,7 @@ async fn search_records(
         scanned: page.scanned,
         remaining: page.remaining,
         unavailable: page.unavailable,
+        undecided: page.undecided,
     }))
 }
 
@@ -118,7 +120,7 @@ fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
         ));
     }
 
-    let mut matcher = Matcher::new(request.match_case);
+    let mut matcher = Matcher::new(IgnoreCase::from_flags(request.match_case, request.ignore_case));
     if let Some(text) = text {
         matcher = matcher.with_text(text);
     }
@@ -129,12 +131,15 @@ fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
         matcher = matcher.with_header(condition);
     }
     if let Some(condition) = text_or_field {
-        matcher = matcher.with_text_or_field(condition);
+        matcher = matcher.with_anywhere(condition);
     }
     for condition in field.iter().chain(fields) {
         matcher = matcher.with_field(condition)?;
     }
-    Ok(matcher)
+    if request.undecodable {
+        matcher = matcher.with_undecodable();
+    }
+    if request.invert { matcher.inverted() } else { Ok(matcher) }
 }
 
 fn transaction_outcome(outcome: Outcome) -> TransactionOutcome {

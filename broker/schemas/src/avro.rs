@@ -15,6 +15,7 @@ mod inline;
 mod numbers;
 mod parse;
 mod resolution;
+mod times;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,6 +28,8 @@ type TypeId = usize;
 pub(crate) struct Avro {
     types: Vec<Type>,
     root: TypeId,
+    /// The types whose logical type is a date or a timestamp.
+    times: BTreeMap<TypeId, times::TimeType>,
     /// The outline of the root type.
     outline: Value,
     /// The outline of each named type's definition, by its full name.
@@ -53,7 +56,7 @@ impl Avro {
 
     /// Whether JSON in this style leaves out the name of a union's branch. It can if only one branch is not null.
     fn omits_branch_name(&self, branches: &[TypeId], style: JsonStyle) -> bool {
-        if style != JsonStyle::Plain {
+        if style == JsonStyle::Specified {
             return false;
         }
 
@@ -134,7 +137,7 @@ impl Decimal {
 
     /// Whether JSON in this style has the decimal as a string of digits, and not as its bytes.
     fn is_shown_as_digits(self, style: JsonStyle) -> bool {
-        style == JsonStyle::Plain && self.precision <= Self::MAX_SHOWN_DIGITS
+        style != JsonStyle::Specified && self.precision <= Self::MAX_SHOWN_DIGITS
     }
 }
 

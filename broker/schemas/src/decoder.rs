@@ -57,6 +57,10 @@ impl Decoder {
         self.schemas.insert(key, lookup);
     }
 
+    pub(crate) fn style(&self) -> JsonStyle {
+        self.style
+    }
+
     pub fn memory(&self) -> usize {
         self.memory
     }
@@ -91,8 +95,12 @@ impl Decoder {
 
     /// Returns the key and the value as JSON text. Each is `None` if it names no schema, or cannot be decoded.
     pub fn decode(&self, record: Parts<'_>) -> ([Option<Vec<u8>>; 2], Notes) {
-        let key = self.decode_part(record, Part::Key);
-        let value = self.decode_part(record, Part::Value);
+        self.decode_as(record, self.style)
+    }
+
+    pub(crate) fn decode_as(&self, record: Parts<'_>, style: JsonStyle) -> ([Option<Vec<u8>>; 2], Notes) {
+        let key = self.decode_part(record, Part::Key, style);
+        let value = self.decode_part(record, Part::Value, style);
 
         let notes = Notes {
             key_schema_id: key.schema_id,
@@ -103,7 +111,7 @@ impl Decoder {
         ([key.json, value.json], notes)
     }
 
-    fn decode_part(&self, record: Parts<'_>, part: Part) -> DecodedPart {
+    fn decode_part(&self, record: Parts<'_>, part: Part, style: JsonStyle) -> DecodedPart {
         let Some(Ok(framed)) = record.framed(part) else { return DecodedPart::default() };
 
         let (id, schema) = match self.schemas.get(&framed.key) {
@@ -112,7 +120,7 @@ impl Decoder {
             None => return DecodedPart::failed(format!("{}: the batch uses too many schemas", framed.key)),
         };
 
-        match schema.decode(&framed, self.style) {
+        match schema.decode(&framed, style) {
             Ok(json) => DecodedPart { json: Some(json), schema_id: Some(*id), error: None },
             Err(reason) => DecodedPart::failed(format!("does not match schema {id}: {reason}")),
         }

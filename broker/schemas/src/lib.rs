@@ -18,6 +18,7 @@ mod compatibility;
 mod decoder;
 pub mod fields;
 mod file;
+pub mod filtering;
 mod fuzzing;
 mod json;
 pub mod limits;

@@ -31,6 +31,8 @@ const BASE_BYTES: usize = 2000;
 pub enum JsonStyle {
     /// A union names its branch only if it has several besides null, and a decimal is a string of digits.
     Plain,
+    /// Like `Plain`, but a decimal is a number, and a date or a timestamp is a string in the format of RFC 3339.
+    Typed,
     /// The JSON encoding of Avro's specification, which REST Proxy uses.
     Specified,
 }
@@ -145,6 +147,15 @@ impl Schema {
             Parsed::Avro(avro) => Ok(avro.validate(framed.payload)?),
             Parsed::Json(json) => json.validate(framed.payload),
             Parsed::Protobuf(protobuf) => protobuf.validate(framed),
+        }
+    }
+
+    /// Whether the JSON of a value can have a field at `path`. A path leads into a list with or without an index.
+    pub fn may_have_field(&self, path: &[String]) -> bool {
+        match &self.parsed {
+            Parsed::Avro(avro) => avro.may_have_field(path),
+            Parsed::Json(json) => json.may_have_field(path),
+            Parsed::Protobuf(protobuf) => protobuf.may_have_field(path),
         }
     }
 

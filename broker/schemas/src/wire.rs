@@ -74,6 +74,16 @@ impl<'a> Parts<'a> {
         Self { data: [key, value], headers }
     }
 
+    pub(crate) fn data(&self, part: Part) -> Option<&'a [u8]> {
+        self.data[part as usize]
+    }
+
+    /// The schema that a part names. ID 0 does not count: a small binary integer looks like the zero byte and that ID.
+    pub fn schema_key(&self, part: Part) -> Option<SchemaKey> {
+        let key = self.framed(part)?.ok()?.key;
+        (key != SchemaKey::Id(0)).then_some(key)
+    }
+
     /// The size of the key and the value.
     pub fn bytes(&self) -> usize {
         self.data.into_iter().flatten().map(<[u8]>::len).sum()

@@ -153,7 +153,7 @@ fn a_login_outlasts_its_tokens_and_goes_to_no_other_address() {
     assert_eq!(fs::metadata(&logins).expect("the file").permissions().mode() & 0o777, 0o600);
 
     // The provider revokes the login if a refresh token is used twice.
-    let mut consume = company.command("consume payments-eu -o start -n 24 -f x");
+    let mut consume = company.command("consume payments-eu -o start -n 24 -f x%h");
     let consumer = thread::spawn(move || run_checked(&mut consume, "").stdout);
     for _ in 0..6 {
         thread::sleep(Duration::from_secs(3));

@@ -125,6 +125,11 @@ impl RecordFormat {
         Ok(Self { pieces, null: None })
     }
 
+    /// Whether the format has more than literal text.
+    pub(crate) fn has_field(&self) -> bool {
+        self.pieces.iter().any(|piece| !matches!(piece, Piece::Literal(_)))
+    }
+
     /// Sets the text that represents a null key or value.
     pub fn with_null(self, null: Option<&str>) -> Self {
         Self { null: null.map(|text| text.as_bytes().to_vec()), ..self }

@@ -16,29 +16,29 @@ use alluvium_formats::{
     time::Rfc3339,
 };
 use alluvium_schemas::{
-    Notes,
+    JsonStyle, Notes,
     wire::{Part, Parts, SchemaKey},
 };
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::record_format::RecordFormat;
+use crate::{record_format::RecordFormat, typed_json::TypedLine};
 
 #[derive(Args)]
 pub struct PrintArgs {
-    /// How to print each record
+    /// How to print each record; json is the same as --jsonl
     #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["jsonl", "hex"])]
     format: Option<String>,
     /// Text that --format prints for a null key or value; `produce --null` reads it back as null [default: empty]
     #[arg(long, value_name = "TEXT")]
     null: Option<String>,
-    /// Print one JSON object per line
+    /// Print one JSON object per line; with --decode, its key and value are JSON and its times RFC 3339
     #[arg(long, conflicts_with = "hex")]
     jsonl: bool,
     /// Print keys and values in hexadecimal
     #[arg(long)]
     pub hex: bool,
-    /// Print keys and values that name a schema of the registry as JSON text
+    /// Print keys and values that name a schema of the registry as JSON, and apply the conditions to that
     #[arg(long, conflicts_with = "hex")]
     pub decode: bool,
 }
@@ -46,10 +46,25 @@ pub struct PrintArgs {
 impl PrintArgs {
     /// Parses `--format`.
     pub fn format(&self) -> Result<Option<RecordFormat>, Failure> {
-        let Some(text) = &self.format else { return Ok(None) };
+        let Some(text) = self.format.as_ref().filter(|_| !self.prints_json_lines()) else { return Ok(None) };
         let format = RecordFormat::parse(text)
             .map_err(|reason| Failure::usage("--format", format!("--format {text}: {reason}")))?;
+        if !format.has_field() {
+            let message = format!("--format {text} would print nothing of the records");
+            return Err(Failure::usage("--format", message)
+                .hint(r"--format json, or fields as in --format '%k %v\n'"));
+        }
         Ok(Some(format.with_null(self.null.as_deref())))
+    }
+
+    /// `--format json` is rpk's spelling.
+    fn prints_json_lines(&self) -> bool {
+        self.jsonl || self.format.as_deref() == Some("json")
+    }
+
+    /// The style in which records are decoded for this output.
+    pub fn style(&self) -> JsonStyle {
+        if self.decode && self.prints_json_lines() { JsonStyle::Typed } else { JsonStyle::Plain }
     }
 
     /// Starts the output of `command`. `format` is the result of `Self::format`.
@@ -63,8 +78,8 @@ impl PrintArgs {
         if let Some(format) = format {
             return Ok(Sink::Format(format, Vec::new()));
         }
-        if self.jsonl {
-            return Ok(Sink::Jsonl(Vec::new()));
+        if self.prints_json_lines() {
+            return Ok(Sink::Jsonl(self.style(), Vec::new()));
         }
 
         let columns = [
@@ -85,7 +100,7 @@ pub enum Sink<'a> {
     /// The flag says whether keys and values are printed in hexadecimal.
     Rows(RowStream<'a>, bool),
     Format(RecordFormat, Vec<u8>),
-    Jsonl(Vec<u8>),
+    Jsonl(JsonStyle, Vec<u8>),
 }
 
 impl Sink<'_> {
@@ -107,8 +122,13 @@ impl Sink<'_> {
                 format.write(record, out);
                 Ok(())
             }
-            Sink::Jsonl(out) => {
-                serde_json::to_writer(&mut *out, &annotated_json(record, notes)).map_err(io::Error::from)?;
+            Sink::Jsonl(style, out) => {
+                let written = if *style == JsonStyle::Typed {
+                    serde_json::to_writer(&mut *out, &TypedLine::new(record, notes))
+                } else {
+                    serde_json::to_writer(&mut *out, &annotated_json(record, notes))
+                };
+                written.map_err(io::Error::from)?;
                 out.push(b'\n');
                 Ok(())
             }
@@ -123,16 +143,15 @@ impl Sink<'_> {
         match self {
             Sink::Rows(rows, _) => rows.flush(),
             Sink::Format(_, buffer) => print_buffer(buffer, printable::lines),
-            Sink::Jsonl(buffer) => print_buffer(buffer, printable::json),
+            Sink::Jsonl(_, buffer) => print_buffer(buffer, printable::json),
         }
     }
 }
 
-/// The registry's schema that a record's value, or else its key, refers to. ID 0 does not count: a small binary integer
-/// looks like the zero byte and the schema ID that begin an encoded value.
+/// The registry's schema that a record's value, or else its key, refers to.
 pub fn schema_of(record: &ConsumedRecord) -> Option<SchemaKey> {
-    let named = Part::BOTH.into_iter().filter_map(|part| Parts::from(record).framed(part)?.ok());
-    named.map(|framed| framed.key).rfind(|key| *key != SchemaKey::Id(0))
+    let parts = Parts::from(record);
+    parts.schema_key(Part::Value).or_else(|| parts.schema_key(Part::Key))
 }
 
 /// A record as JSON, with the notes on its decoding.

@@ -19,7 +19,10 @@ use std::{
 };
 
 use alluvium_cli_connection::{context::Context, http::UrlArgs};
-use alluvium_cli_records::record_output::{PrintArgs, Sink, schema_of};
+use alluvium_cli_records::{
+    record_output::{PrintArgs, Sink, schema_of},
+    selection::{SelectionArgs, TimeRange, stop_of, undecided_record, undecided_total},
+};
 use alluvium_cli_terminal::{
     error::CommandError,
     notice::{note, warn},
@@ -34,33 +37,34 @@ use alluvium_client::{
 };
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec, timestamp_hint},
-    records::json::ConsumedRecord,
-    time::UTC_ASSUMED,
+    records::{json::ConsumedRecord, matcher::Matcher},
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::Notes;
+use alluvium_schemas::{Notes, filtering::judge_stored};
 use clap::Args;
 use tokio::time::Instant;
 
 use self::group::Membership;
-use crate::commands::{schema::codecs::Decoding, topic::resolve_topics};
+use crate::commands::{
+    schema::codecs::{Decoding, headers_of},
+    topic::resolve_topics,
+};
 
 #[derive(Args)]
 #[command(
     after_help = "Offsets (-o): start | end | 10 | 10:20 | +10 | -5 (the last 5 of each partition) | :end | @2026-02-14 | \
      @2026-02-14:1h | @-48h:-24h. With a range, the command exits at the end of the range or the current end of the \
      log. A time range selects records by timestamp, even if they are out of order. Times without a zone are \
-     UTC.\nFormats (-f): %t topic, %p partition, %o offset, %d timestamp, %k key, %v value, %h headers, %T %K %V \
+     UTC. With a group, the start applies only to partitions whose committed offset is missing or out of \
+     range.\nFormats (-f): %t topic, %p partition, %o offset, %d timestamp, %k key, %v value, %h headers, %T %K %V \
      lengths, %H number of headers; %v{hex} %v{base64} %o{big64} %d{rfc3339} %h{%k=%v }; \\n \\t \\xNN."
 )]
 pub(crate) struct ConsumeArgs {
     /// Topics, or patterns such as 'orders.*'
     #[arg(required = true, value_name = "TOPIC")]
     topics: Vec<String>,
-    /// Start position or range [default: start]; with a group, the start applies only to partitions whose committed
-    /// offset is missing or out of range
-    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
-    offset: Option<String>,
+    #[command(flatten)]
+    selection: SelectionArgs,
     /// The same as -o start
     #[arg(long, hide = true)]
     from_beginning: bool,
@@ -92,9 +96,6 @@ pub(crate) struct ConsumeArgs {
     /// Do not commit offsets
     #[arg(long, requires = "group")]
     no_commit: bool,
-    /// Only these partitions
-    #[arg(short, long, value_name = "N,..", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(0..))]
-    partitions: Vec<i32>,
     /// Whether records of open and aborted transactions are shown
     #[arg(long, default_value = "read_committed", value_name = "LEVEL",
           value_parser = clap::builder::PossibleValuesParser::new(["read_uncommitted", "read_committed"]))]
@@ -106,15 +107,12 @@ type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
 
 pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exit, CommandError> {
     let spec = spec_of(context, &arguments)?;
+    let matcher = matcher_of(&arguments)?;
     let format = arguments.print.format()?;
 
     let client = Client::connect(&context.settings).await?;
-    let (mut names, missing) = resolve_topics(&client, &arguments.topics).await?;
-    if let Some(failure) = missing.into_iter().next() {
-        return Err(failure.into());
-    }
-    names.sort();
-    let partitions = select_partitions(&client, &names, &arguments.partitions).await?;
+    let names = select_topics(&client, &arguments.topics).await?;
+    let partitions = select_partitions(&client, &names, &arguments.selection.partitions).await?;
 
     let mut watermarks = BTreeMap::new();
     let mut offline = Vec::new();
@@ -147,8 +145,7 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         }
     }
 
-    let decoding =
-        if arguments.print.decode { Some(Decoding::connect(context, &arguments.urls).await?) } else { None };
+    let decoding = decoding_for(context, &arguments, &names).await?;
     let topic_width = names.iter().map(|name| name.len()).max().unwrap_or(0);
     let sink = arguments.print.open("consume", format, topic_width, &context.terminal)?;
     let mut reading = ConsumeState {
@@ -156,8 +153,11 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         may_suggest_decoding: !arguments.print.decode
             && !arguments.print.hex
             && (sink.is_table() || context.terminal.stdout_is_terminal),
+        may_note_transactions: arguments.isolation == "read_uncommitted",
         sink,
         decoding,
+        matcher,
+        undecided: BTreeMap::new(),
         terminal: &context.terminal,
         from_offset: match spec.from {
             Bound::Offset(offset) if !is_group => offset,
@@ -204,11 +204,11 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
 
 /// Parses `--offset` and `--from-beginning` into the range to read.
 fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Failure> {
-    let text = match &arguments.offset {
+    let text = match &arguments.selection.offset {
         Some(text) if !arguments.from_beginning => text,
         _ => return Ok(OffsetSpec { from: Bound::Start, to: None }),
     };
-    let spec = parse_range(context, text)?;
+    let spec = arguments.selection.range(context.clock.now_ms())?;
     if arguments.group.is_some() && TimeRange::of(&spec).until.is_some() {
         note(format!(
             "--offset {text}: a group reads a contiguous offset range, from the first record in the time range up to \
@@ -218,16 +218,45 @@ fn spec_of(context: &Context, arguments: &ConsumeArgs) -> Result<OffsetSpec, Fai
     Ok(spec)
 }
 
-/// Parses the value of `--offset`.
-pub(crate) fn parse_range(context: &Context, text: &str) -> Result<OffsetSpec, Failure> {
-    let (spec, utc_assumed) = OffsetSpec::parse(text, context.clock.now_ms()).map_err(|reason| {
-        Failure::usage("--offset", format!("--offset {text}: {reason}"))
-            .hint("start, end, 10, 10:20, +10, -5, :end, @2026-02-14:1h or @-48h:-24h")
-    })?;
-    if utc_assumed {
-        note(format!("--offset {text}: {UTC_ASSUMED}"));
+/// Compiles the conditions. A group would lose the records that they leave out, so it may have none unless it only looks.
+fn matcher_of(arguments: &ConsumeArgs) -> Result<Matcher, Failure> {
+    let matcher = arguments.selection.matcher()?;
+    let consumes = arguments.share_group.is_some() || (arguments.group.is_some() && !arguments.no_commit);
+    if consumes && !matcher.is_empty() {
+        let message =
+            "a group cannot filter, because it would consume the other records without printing them";
+        return Err(
+            Failure::usage("--group", message).hint("leave out the group, or use --group with --no-commit")
+        );
     }
-    Ok(spec)
+    Ok(matcher)
+}
+
+/// The topics that these names and patterns select, in order. Fails if a pattern matches none.
+pub(crate) async fn select_topics(client: &Client, patterns: &[String]) -> Result<Vec<Arc<str>>, Failure> {
+    let (mut names, missing) = resolve_topics(client, patterns).await?;
+    if let Some(failure) = missing.into_iter().next() {
+        return Err(failure);
+    }
+    names.sort();
+    Ok(names)
+}
+
+/// Connects to the registry, if the output or the conditions need it.
+async fn decoding_for(
+    context: &Context,
+    arguments: &ConsumeArgs,
+    topics: &[Arc<str>],
+) -> Result<Option<Decoding>, Failure> {
+    if !arguments.print.decode && !arguments.selection.undecodable {
+        return Ok(None);
+    }
+
+    let decoding = Decoding::connect(context, &arguments.urls, arguments.print.style()).await?;
+    for topic in topics {
+        decoding.require_fields(topic, &arguments.selection.field).await?;
+    }
+    Ok(Some(decoding))
 }
 
 /// The partitions of these topics that `--partitions` names, or all if it names none.
@@ -278,8 +307,8 @@ async fn stop_offsets(
         return Ok(None);
     }
 
-    // Timestamps may be out of order, so a time range is read to the end of the log.
-    let bound = if times.until.is_some() { Bound::End } else { spec.to.unwrap_or(Bound::End) };
+    // A group ignores timestamps, so its range ends at the offset of a time.
+    let bound = if times.until.is_some() { stop_of(spec) } else { spec.to.unwrap_or(Bound::End) };
     let mut stops = client.resolve(bound, watermarks).await?;
 
     // A bounded read never goes past the partition's current end offset.
@@ -312,25 +341,6 @@ fn require_offset_reached(offset: i64, topics: &[Arc<str>], watermarks: &Waterma
     Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint))
 }
 
-/// A filter on timestamps, in milliseconds.
-#[derive(Clone, Copy, Default)]
-struct TimeRange {
-    from: Option<i64>,
-    /// Exclusive.
-    until: Option<i64>,
-}
-
-impl TimeRange {
-    fn of(spec: &OffsetSpec) -> Self {
-        let (from, until) = spec.times();
-        Self { from, until }
-    }
-
-    fn contains(self, timestamp: i64) -> bool {
-        self.from.is_none_or(|from| timestamp >= from) && self.until.is_none_or(|until| timestamp < until)
-    }
-}
-
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
@@ -339,7 +349,12 @@ struct ConsumeState<'a> {
     holds_rows: bool,
     /// Whether to suggest `--decode` at the next record that looks encoded with a schema.
     may_suggest_decoding: bool,
+    /// Whether to point out the next transaction, whose outcome a `read_uncommitted` fetch does not tell.
+    may_note_transactions: bool,
     decoding: Option<Decoding>,
+    matcher: Matcher,
+    /// The number of records that the conditions could not be applied to, by topic.
+    undecided: BTreeMap<Arc<str>, u64>,
     terminal: &'a Terminal,
     /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
     /// end instead. Fetches may then return records below this offset, and those records are skipped.
@@ -362,6 +377,8 @@ struct ConsumeState<'a> {
 /// If a read of a time range prints nothing for this long, the command reports that it is still scanning for
 /// out-of-order records.
 const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
+/// How many of a topic's undecided records are named.
+const MAX_NAMED: u64 = 10;
 
 impl ConsumeState<'_> {
     /// Fetches the schemas that `print` needs for these records.
@@ -399,6 +416,15 @@ impl ConsumeState<'_> {
         // A bounded read has given this partition up, even if it is back.
         if self.stops.is_some() && self.offline.contains(&fetched.partition) {
             return Ok(());
+        }
+        if let Some(offset) = fetched.first_transactional
+            && std::mem::take(&mut self.may_note_transactions)
+        {
+            note(format!(
+                "{}, offset {offset} is in a transaction, which may be open or aborted; --isolation read_committed \
+                 leaves out such records",
+                fetched.partition
+            ));
         }
         if fetched.is_truncated {
             self.rewind(&fetched.partition, fetched.position_at(fetched.next_offset));
@@ -453,8 +479,27 @@ impl ConsumeState<'_> {
         }
     }
 
-    fn wants(&self, record: &ConsumedRecord) -> bool {
-        record.offset >= self.from_offset && self.times.contains(record.timestamp)
+    /// Whether the record is in range and matches. Reports it if that cannot be decided.
+    fn wants(&mut self, record: &ConsumedRecord) -> bool {
+        if record.offset < self.from_offset || !self.times.contains(record.timestamp) {
+            return false;
+        }
+        if self.matcher.is_empty() {
+            return true;
+        }
+
+        let judgement = match &self.decoding {
+            Some(decoding) => decoding.judge(&self.matcher, record),
+            None => judge_stored(&self.matcher, record.into(), headers_of(record)),
+        };
+        judgement.unwrap_or_else(|reason| {
+            let count = self.undecided.entry(Arc::clone(&record.topic)).or_default();
+            *count += 1;
+            if *count <= MAX_NAMED {
+                self.report(undecided_record(&record.topic, record.partition, record.offset, &reason));
+            }
+            false
+        })
     }
 
     /// Reports an offline partition and continues with the others. A read that has stop offsets does not wait for the
@@ -467,13 +512,20 @@ impl ConsumeState<'_> {
 
         let message = format!("{}; continuing with the other partitions", failure.message);
         let failure = failure.with_message(message);
-        match (&self.stops, &mut self.sink) {
-            (None, _) => warn(failure),
-            (Some(_), Sink::Rows(rows, _)) => rows.fail(failure),
-            (Some(_), _) => {
-                self.terminal.print_failure(&failure);
-                self.failures.push(failure);
-            }
+        if self.stops.is_some() {
+            self.report(failure);
+        } else {
+            warn(failure);
+        }
+    }
+
+    /// Reports a failure that makes the output incomplete.
+    fn report(&mut self, failure: Failure) {
+        if let Sink::Rows(rows, _) = &mut self.sink {
+            rows.fail(failure);
+        } else {
+            self.terminal.print_failure(&failure);
+            self.failures.push(failure);
         }
     }
 
@@ -505,7 +557,13 @@ impl ConsumeState<'_> {
     }
 
     /// Finishes the output. If `exit` is a success, the failures of single partitions decide the exit status.
-    fn finish(self, exit: Exit) -> Result<Exit, CommandError> {
+    fn finish(mut self, exit: Exit) -> Result<Exit, CommandError> {
+        for (topic, count) in std::mem::take(&mut self.undecided) {
+            if let Some(failure) = undecided_total(&topic, count) {
+                self.report(failure);
+            }
+        }
+
         let partitions_exit = match self.sink {
             Sink::Rows(rows, _) => rows.finish()?,
             _ => exit_of(&self.failures),

@@ -1,17 +1,20 @@
-//! `alluvium search`: prints the records of a topic that match a filter. The brokers do the scanning, and return
+//! `alluvium search`: prints the records of topics that match a filter. The brokers do the scanning, and return
 //! the matches in pages.
 
 mod pages;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    rc::Rc,
+};
 
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, UrlArgs},
 };
 use alluvium_cli_records::{
-    record_filter::FilterArgs,
-    record_output::{PrintArgs, Sink, schema_of},
+    record_output::{PrintArgs, Sink},
+    selection::SelectionArgs,
 };
 use alluvium_cli_terminal::{
     error::CommandError,
@@ -23,15 +26,17 @@ use alluvium_client::{
     Client,
     failure::{Exit, Failure, exit_of},
 };
-use alluvium_formats::offset_spec::{Bound, OffsetSpec};
+use alluvium_formats::offset_spec::OffsetSpec;
 use clap::Args;
 
 use self::pages::{Found, Pages};
-use crate::commands::consume::{parse_range, select_partitions};
+use crate::commands::consume::{select_partitions, select_topics};
 
 const PROGRESS: &str = "{spinner} searched {human_pos} of {human_len} offsets ({percent}%), {eta} left";
 /// The most records that a broker returns at once.
 const MAX_PAGE_RECORDS: u64 = 500;
+/// The most matches that wait to be merged, of all topics together.
+const MAX_WAITING_RECORDS: u64 = 5000;
 /// A page that looks for first matches is short, because it needs only one record of each partition.
 const FIRST_PAGE_RECORDS: u64 = 20;
 
@@ -44,17 +49,11 @@ const FIRST_PAGE_RECORDS: u64 = 20;
      is incomplete."
 )]
 pub(crate) struct SearchArgs {
-    /// Topic to search
-    #[arg(value_name = "TOPIC")]
-    topic: String,
+    /// Topics, or patterns such as 'orders.*'
+    #[arg(required = true, value_name = "TOPIC")]
+    topics: Vec<String>,
     #[command(flatten)]
-    filter: FilterArgs,
-    /// Start position or range, of offsets or times [default: the whole topic]
-    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
-    offset: Option<String>,
-    /// Only these partitions
-    #[arg(short, long, value_name = "N,..", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(0..))]
-    partitions: Vec<i32>,
+    selection: SelectionArgs,
     /// Print only the earliest match: of each partition's first match, the one with the lowest timestamp
     #[arg(long, conflicts_with_all = ["first_per_partition", "num", "reverse"])]
     first: bool,
@@ -79,32 +78,27 @@ pub(crate) struct SearchArgs {
 
 pub(crate) async fn run(context: &Context, arguments: SearchArgs) -> Result<Exit, CommandError> {
     // The broker builds its own matcher. This one reports a malformed condition before anything is sent.
-    arguments.filter.matcher()?;
+    arguments.selection.matcher()?;
     let format = arguments.print.format()?;
-    let range = match &arguments.offset {
-        Some(text) => parse_range(context, text)?,
-        None => OffsetSpec { from: Bound::Start, to: None },
-    };
+    let range = arguments.selection.range(context.clock.now_ms())?;
 
     let mut interrupt = std::pin::pin!(interrupted());
-    let pages = tokio::select! {
-        pages = open(context, &arguments, range) => pages?,
+    let topics = tokio::select! {
+        topics = open(context, &arguments, range) => topics?,
         () = &mut interrupt => return Ok(Exit::Interrupted),
     };
 
-    let sink = arguments.print.open("search", format, arguments.topic.len(), &context.terminal)?;
-    let progress = Progress::start(PROGRESS);
-    progress.ends_at(pages.total());
+    let topic_width = topics.iter().map(|pages| pages.topic.len()).max().unwrap_or(0);
     let mut search = Search {
         arguments: &arguments,
-        range,
-        pages,
-        sink,
-        progress,
+        topics,
+        sink: arguments.print.open("search", format, topic_width, &context.terminal)?,
+        progress: Progress::start(PROGRESS),
         printed: 0,
         has_noted_transaction: false,
         has_noted_decoding: false,
     };
+    search.progress.ends_at(search.total());
 
     let ended = tokio::select! {
         ended = search.run() => ended,
@@ -113,22 +107,26 @@ pub(crate) async fn run(context: &Context, arguments: SearchArgs) -> Result<Exit
     search.finish(context, ended)
 }
 
-/// Connects, and resolves the range to search.
-async fn open(context: &Context, arguments: &SearchArgs, range: OffsetSpec) -> Result<Pages, Failure> {
+/// Connects, and resolves the range to search in each topic.
+async fn open(context: &Context, arguments: &SearchArgs, range: OffsetSpec) -> Result<Vec<Pages>, Failure> {
     let client = Client::connect(&context.settings).await?;
-    let topic: Arc<str> = arguments.topic.as_str().into();
-    let partitions = select_partitions(&client, &[topic], &arguments.partitions).await?;
+    let names = select_topics(&client, &arguments.topics).await?;
+    let partitions = select_partitions(&client, &names, &arguments.selection.partitions).await?;
+    let api = Rc::new(Api::connect(context, &arguments.urls).await?);
 
-    let api = Api::connect(context, &arguments.urls).await?;
-    let mut pages = Pages::new(context, api, arguments);
-    pages.locate(&client, &partitions, range).await?;
-    Ok(pages)
+    let mut topics = Vec::new();
+    for name in names {
+        let own: Vec<_> = partitions.iter().filter(|partition| partition.topic == name).cloned().collect();
+        let mut pages = Pages::new(context, Rc::clone(&api), name, arguments, range);
+        pages.locate(&client, &own).await?;
+        topics.push(pages);
+    }
+    Ok(topics)
 }
 
 struct Search<'a> {
     arguments: &'a SearchArgs,
-    range: OffsetSpec,
-    pages: Pages,
+    topics: Vec<Pages>,
     sink: Sink<'a>,
     progress: Progress,
     printed: u64,
@@ -144,23 +142,50 @@ impl Search<'_> {
             self.print_all_matches().await?;
         }
 
-        if self.printed > 0 {
-            return Ok(Exit::Success);
+        if self.printed == 0 {
+            return Ok(Exit::NoMatch);
         }
-        self.explain_no_match().await;
-        Ok(Exit::NoMatch)
+        self.progress.hidden(|| self.sink.flush())?;
+        Ok(Exit::Success)
     }
 
+    fn total(&self) -> u64 {
+        self.topics.iter().map(Pages::total).sum()
+    }
+
+    fn searched(&self) -> u64 {
+        self.topics.iter().map(Pages::searched).sum()
+    }
+
+    /// Merges the topics' matches by timestamp.
     async fn print_all_matches(&mut self) -> Result<(), CommandError> {
         let wanted = self.arguments.num.unwrap_or(u64::MAX);
+        let mut waiting: Vec<VecDeque<Found>> = self.topics.iter().map(|_| VecDeque::new()).collect();
 
         // The first request asks for only `--num` records. `next_matches` may drop some, such as those outside the time
         // range, so each further request asks for twice as many. A small `--num` could otherwise take many requests.
-        let mut limit = wanted.min(MAX_PAGE_RECORDS);
-        while self.printed < wanted && !self.pages.is_done() {
-            let matches = self.next_matches(limit).await?;
-            self.print(matches, wanted).await?;
-            limit = (2 * limit).min(MAX_PAGE_RECORDS);
+        let max_limit = (MAX_WAITING_RECORDS / waiting.len().max(1) as u64).clamp(1, MAX_PAGE_RECORDS);
+        let mut limit = wanted.min(max_limit);
+        while self.printed < wanted {
+            for (at, matches) in waiting.iter_mut().enumerate() {
+                while matches.is_empty() && !self.topics[at].is_done() {
+                    if self.printed > 0 {
+                        self.progress.hidden(|| self.sink.flush())?;
+                    }
+                    matches.extend(self.next_matches(at, limit).await?);
+                    limit = (2 * limit).min(max_limit);
+                }
+            }
+
+            let heads = waiting
+                .iter()
+                .enumerate()
+                .filter_map(|(at, matches)| Some((matches.front()?.record.timestamp, at)));
+            let next = if self.arguments.reverse { heads.max() } else { heads.min() };
+            let Some((_, at)) = next else { break };
+            if let Some(found) = waiting[at].pop_front() {
+                self.print(at, found).await?;
+            }
         }
         Ok(())
     }
@@ -169,77 +194,52 @@ impl Search<'_> {
     /// merges the partitions by timestamp, so one record with a late timestamp holds back the rest of its partition.
     async fn print_first_matches(&mut self) -> Result<(), CommandError> {
         let mut first_matches = Vec::new();
-        let mut matched_partitions = BTreeSet::new();
-        let mut limit = FIRST_PAGE_RECORDS;
-        while !self.pages.is_done() {
-            let matches = self.next_matches(limit).await?;
-            // If `next_matches` has dropped a whole page, or found nothing, a full page gets further.
-            limit = if matches.is_empty() { MAX_PAGE_RECORDS } else { FIRST_PAGE_RECORDS };
+        for at in 0..self.topics.len() {
+            let mut matched_partitions = BTreeSet::new();
+            let mut limit = FIRST_PAGE_RECORDS;
+            while !self.topics[at].is_done() {
+                let matches = self.next_matches(at, limit).await?;
+                // If `next_matches` has dropped a whole page, or found nothing, a full page gets further.
+                limit = if matches.is_empty() { MAX_PAGE_RECORDS } else { FIRST_PAGE_RECORDS };
 
-            for found in matches {
-                if matched_partitions.insert(found.record.partition) {
-                    self.pages.leave(found.record.partition);
-                    first_matches.push(found);
+                for found in matches {
+                    if matched_partitions.insert(found.record.partition) {
+                        self.topics[at].leave(found.record.partition);
+                        first_matches.push((at, found));
+                    }
                 }
             }
         }
 
-        first_matches.sort_by_key(|found| (found.record.timestamp, found.record.partition));
-        self.print(first_matches, if self.arguments.first { 1 } else { u64::MAX }).await
-    }
-
-    async fn next_matches(&mut self, limit: u64) -> Result<Vec<Found>, Failure> {
-        let page = self.pages.next(limit).await?;
-        self.progress.at(self.pages.searched());
-
-        let mut matches = Vec::new();
-        for found in page {
-            if !self.wants(&found) {
-                continue;
-            }
-            // The record is too large for the broker to search, so it may or may not match.
-            if found.is_unexamined {
-                self.pages.report_unexamined(&found.record);
-            } else {
-                matches.push(found);
+        first_matches.sort_by_key(|(at, found)| (found.record.timestamp, *at, found.record.partition));
+        for (at, found) in first_matches {
+            self.print(at, found).await?;
+            if self.arguments.first && self.printed > 0 {
+                break;
             }
         }
+        Ok(())
+    }
+
+    /// The next matches of the topic at this position in `topics`.
+    async fn next_matches(&mut self, at: usize, limit: u64) -> Result<Vec<Found>, Failure> {
+        let matches = self.topics[at].next(limit).await?;
+        self.progress.at(self.searched());
         Ok(matches)
     }
 
-    /// Applies the conditions that the broker's search does not have.
-    fn wants(&self, found: &Found) -> bool {
-        let (from, to) = self.range.times();
-        let timestamp = found.record.timestamp;
-        let is_in_time = from.is_none_or(|from| timestamp >= from) && to.is_none_or(|to| timestamp < to);
-        let is_hidden = found.uncommitted.is_some() && self.arguments.isolation == "read_committed";
+    async fn print(&mut self, at: usize, preview: Found) -> Result<(), CommandError> {
+        // A page has only the beginning of a large record. `complete` reads the rest, unless it has been deleted.
+        let is_large = preview.is_truncated;
+        let Some(found) = self.topics[at].complete(preview).await? else { return Ok(()) };
+        self.remark_on(&found);
+        self.progress.hidden(|| self.sink.record(&found.record, &found.notes))?;
+        self.printed += 1;
 
-        is_in_time && !is_hidden
-    }
-
-    /// Prints matches, until `wanted` records have been printed in all.
-    async fn print(&mut self, matches: Vec<Found>, wanted: u64) -> Result<(), CommandError> {
-        if matches.is_empty() {
-            return Ok(());
+        if is_large {
+            self.progress.hidden(|| self.sink.flush())?;
         }
-
-        for preview in matches {
-            if self.printed == wanted {
-                break;
-            }
-
-            // A page has only the beginning of a large record. `complete` reads the rest, unless it has been deleted.
-            let is_large = preview.is_truncated;
-            let Some(found) = self.pages.complete(preview).await? else { continue };
-            self.remark_on(&found);
-            self.progress.hidden(|| self.sink.record(&found.record, &found.notes))?;
-            self.printed += 1;
-
-            if is_large {
-                self.progress.hidden(|| self.sink.flush())?;
-            }
-        }
-        self.progress.hidden(|| self.sink.flush())
+        Ok(())
     }
 
     /// Says what the output does not show about a match, once for each kind of remark.
@@ -260,36 +260,18 @@ impl Search<'_> {
             && !self.has_noted_decoding
         {
             self.has_noted_decoding = true;
-            self.progress.hidden(|| warn(format!("{} is matched and shown as stored: {reason}", place())));
-        }
-    }
-
-    /// Says so if the topic's records seem to be encoded, or cannot be decoded. A condition on such records finds
-    /// nothing, which must not pass for their absence.
-    async fn explain_no_match(&self) {
-        let Some(sample) = self.pages.sample().await else { return };
-        let topic = &self.arguments.topic;
-
-        if let Some(reason) = &sample.notes.value_error {
-            self.progress
-                .hidden(|| warn(format!("the newest record of '{topic}' cannot be decoded: {reason}")));
-        } else if let Some(schema) = schema_of(&sample.record)
-            && !self.arguments.print.decode
-        {
-            let remedy = "--decode searches them as JSON";
-            self.progress
-                .hidden(|| note(format!("records of '{topic}' seem to be encoded with {schema}; {remedy}")));
+            self.progress.hidden(|| warn(format!("{} is shown as stored: {reason}", place())));
         }
     }
 
     /// Reports why the search is incomplete, if it is, and chooses the exit status.
     fn finish(self, context: &Context, ended: Result<Exit, CommandError>) -> Result<Exit, CommandError> {
-        let Self { arguments, pages, sink, progress, .. } = self;
+        let searched = self.searched();
+        let total = self.total();
+        let Self { arguments, topics, sink, progress, .. } = self;
         drop(progress);
 
-        let searched = pages.searched();
-        let total = pages.total();
-        let mut failures = pages.into_failures();
+        let mut failures: Vec<_> = topics.into_iter().flat_map(Pages::into_failures).collect();
         let exit = match ended {
             Ok(exit) => exit,
             Err(CommandError::Failure(failure)) => {
@@ -320,7 +302,7 @@ impl Search<'_> {
         }
         if exit == Exit::NoMatch {
             let offsets = count_of(total as usize, "offset");
-            note(format!("no record of '{}' matches; searched {offsets}", arguments.topic));
+            note(format!("no record of '{}' matches; searched {offsets}", arguments.topics.join("', '")));
         }
         Ok(exit)
     }

@@ -1,74 +1,157 @@
 //! Selects records by text, key, header or JSON field.
+//!
+//! A record that lacks a field, as a tombstone or plain text does, fails every comparison of it, even `!=`. If a
+//! condition needs a part that cannot be decoded, the verdict is unknown, unless the other conditions decide it.
 
 mod comparison;
+mod descent;
+mod verdict;
 
-use std::{borrow::Cow, cmp::Ordering, fmt};
+use std::borrow::Cow;
 
-use log_store::batch::record::Record;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
-use serde_json::value::RawValue;
+use serde::de::IgnoredAny;
 
-use self::comparison::{Alternatives, Comparison, Number};
+use self::comparison::Alternatives;
+pub use self::verdict::Verdict;
 use super::any_text;
+
+const NOT_JSON: &str = "the value is binary, or malformed JSON";
+
+/// Where upper and lower case are the same. Keys and field names always compare exactly.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum IgnoreCase {
+    Nowhere,
+    #[default]
+    InText,
+    InTextHeadersAndFields,
+}
+
+impl IgnoreCase {
+    pub fn from_flags(match_case: bool, ignore_case: bool) -> Self {
+        match (match_case, ignore_case) {
+            (true, _) => Self::Nowhere,
+            (false, false) => Self::InText,
+            (false, true) => Self::InTextHeadersAndFields,
+        }
+    }
+}
+
+/// A record's key or value.
+#[derive(Clone, Copy, Debug)]
+pub enum Content<'a> {
+    Null,
+    /// Bytes that name no schema.
+    Plain(&'a [u8]),
+    Decoded {
+        stored: &'a [u8],
+        json: &'a [u8],
+    },
+    /// Bytes that name a schema, and why they are not decoded.
+    Encoded {
+        stored: &'a [u8],
+        reason: &'a str,
+    },
+}
+
+impl<'a> Content<'a> {
+    fn bytes(self) -> Option<&'a [u8]> {
+        match self {
+            Self::Null => None,
+            Self::Plain(bytes) | Self::Decoded { json: bytes, .. } | Self::Encoded { stored: bytes, .. } => {
+                Some(bytes)
+            }
+        }
+    }
+
+    /// The verdict of a condition that has not found what it looks for.
+    fn without_finding(self) -> Verdict<'a> {
+        match self {
+            Self::Encoded { reason, .. } => Verdict::Unknown(reason),
+            _ => Verdict::NoMatch,
+        }
+    }
+}
+
+/// A header's name and value.
+pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
 /// Conditions that must all hold. The default matches every record.
 #[derive(Debug, Default)]
 pub struct Matcher {
-    matches_case: bool,
+    ignore_case: IgnoreCase,
     text: Option<String>,
     key: Option<String>,
     headers: Vec<(String, Option<String>)>,
     fields: Vec<Alternatives>,
-    text_or_field: Option<(String, Alternatives)>,
+    anywhere: Option<Anywhere>,
+    wants_undecodable: bool,
+    is_inverted: bool,
+}
+
+/// The readings of one text, of which any may hold.
+#[derive(Debug)]
+struct Anywhere {
+    text: String,
+    /// Empty if the text is not a comparison.
+    field: Alternatives,
+    header: (String, Option<String>),
 }
 
 impl Matcher {
-    pub fn new(matches_case: bool) -> Self {
-        Self { matches_case, ..Self::default() }
+    pub fn new(ignore_case: IgnoreCase) -> Self {
+        Self { ignore_case, ..Self::default() }
     }
 
     /// Requires `text` in the key, the value or a header, as stored or in a decoded JSON string.
     pub fn with_text(self, text: &str) -> Self {
-        Self { text: Some(self.fold(text).into_owned()), ..self }
+        Self { text: Some(self.fold_text(text).into_owned()), ..self }
     }
 
     /// Requires the key to equal `key`.
     pub fn with_key(self, key: &str) -> Self {
-        Self { key: Some(self.fold(key).into_owned()), ..self }
+        Self { key: Some(key.to_owned()), ..self }
     }
 
     /// Requires a header, given as `NAME` or `NAME=VALUE`, besides those that are already required.
     pub fn with_header(mut self, header: &str) -> Self {
-        let header = self.fold(header);
-        let (name, value) = header.split_once('=').map_or((&*header, None), |(name, it)| (name, Some(it)));
-        let wanted = (name.trim().to_owned(), value.map(|value| value.trim().to_owned()));
+        let wanted = parse_header(&fold(header, self.folds_values()));
         self.headers.push(wanted);
         self
     }
 
     /// Requires a comparison such as `customer.id = 7` to hold for the JSON value. A path leads into every item of a
-    /// list, unless it names an index. Field names always match case. `and` and `or` join comparisons.
+    /// list, unless it names an index. `and` and `or` join comparisons.
     ///
     /// # Errors
     /// The text is not a comparison.
     pub fn with_field(mut self, text: &str) -> Result<Self, String> {
-        let alternatives = self.alternatives(text)?;
+        let alternatives = comparison::parse(text, self.folds_values())?;
         self.fields.push(alternatives);
         Ok(self)
     }
 
-    /// Requires `text` as in `with_text`, or else that it holds as in `with_field`. `id=7` can be meant either way.
-    pub fn with_text_or_field(self, text: &str) -> Self {
-        let either = (self.fold(text).into_owned(), self.alternatives(text).unwrap_or_default());
-        Self { text_or_field: Some(either), ..self }
+    /// Requires `text` to hold as in `with_text`, `with_field` or `with_header`. `id=7` can be meant in each way.
+    pub fn with_anywhere(self, text: &str) -> Self {
+        let folded = self.fold_text(text).into_owned();
+        let field = comparison::parse(text, self.folds_text()).unwrap_or_default();
+        let anywhere = Anywhere { header: parse_header(&folded), text: folded, field };
+        Self { anywhere: Some(anywhere), ..self }
     }
 
-    fn alternatives(&self, text: &str) -> Result<Alternatives, String> {
-        let mut alternatives = comparison::parse(text)?;
-        for comparison in alternatives.iter_mut().flatten() {
-            comparison.operand = self.fold(&comparison.operand).into_owned();
+    /// Requires a key or value that does not decode with its schema, or a value that has no schema and is not JSON.
+    pub fn with_undecodable(self) -> Self {
+        Self { wants_undecodable: true, ..self }
+    }
+
+    /// Matches the records that fail a condition. Call this after adding the conditions.
+    ///
+    /// # Errors
+    /// There is no condition.
+    pub fn inverted(self) -> Result<Self, String> {
+        if self.is_empty() {
+            return Err("there is no condition to invert".to_owned());
         }
-        Ok(alternatives)
+        Ok(Self { is_inverted: true, ..self })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -76,178 +159,151 @@ impl Matcher {
             && self.key.is_none()
             && self.headers.is_empty()
             && self.fields.is_empty()
-            && self.text_or_field.is_none()
+            && self.anywhere.is_none()
+            && !self.wants_undecodable
     }
 
-    fn fold<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.matches_case {
-            return text.into();
-        }
-        // A sigma has another lowercase form at the end of a word, which the end of a search text need not be.
-        let lower = text.to_lowercase();
-        if lower.contains('ς') { lower.replace('ς', "σ") } else { lower }.into()
+    /// The paths of the fields that `with_field` compares.
+    pub fn paths(&self) -> impl Iterator<Item = &[String]> {
+        self.fields.iter().flatten().flatten().map(|comparison| &comparison.path[..])
     }
 
-    pub fn matches(&self, record: &Record<'_>) -> bool {
-        let equals = |bytes: Option<&[u8]>, wanted: &str| {
-            bytes.is_some_and(|it| self.fold(&String::from_utf8_lossy(it)) == wanted)
+    /// Whether a field is compared with a time.
+    pub fn compares_times(&self) -> bool {
+        let fields = self.fields.iter().chain(self.anywhere.as_ref().map(|anywhere| &anywhere.field));
+        fields.flatten().flatten().any(|comparison| comparison.time.is_some())
+    }
+
+    pub fn judge<'a, 'h>(
+        &self,
+        key: Content<'a>,
+        value: Content<'a>,
+        headers: impl Iterator<Item = Header<'h>> + Clone,
+    ) -> Verdict<'a> {
+        // A binary key often looks as if it named a schema, so only the value can leave a text in doubt.
+        let contains = |text: &str| -> Verdict<'a> {
+            let has_text = |part: &[u8]| any_text(part, |it| self.fold_text(it).contains(text));
+            let is_found = [value, key].into_iter().filter_map(Content::bytes).any(has_text)
+                || headers.clone().any(|(name, value)| has_text(name) || value.is_some_and(has_text));
+            Verdict::from(is_found).or(|| value.without_finding())
         };
-        self.key.as_ref().is_none_or(|key| equals(record.key, key))
-            && self.headers.iter().all(|(name, value)| {
-                let mut headers = record.headers;
-                headers.any(|it| {
-                    equals(Some(it.0), name) && value.as_ref().is_none_or(|value| equals(it.1, value))
-                })
-            })
-            && self.text.as_ref().is_none_or(|text| self.contains(record, text))
-            && self.fields.iter().all(|field| self.holds(record, field))
-            && self
-                .text_or_field
-                .as_ref()
-                .is_none_or(|(text, field)| self.holds(record, field) || self.contains(record, text))
+
+        let has_headers =
+            self.headers.iter().all(|wanted| has_header(headers.clone(), wanted, self.folds_values()));
+        let mut verdict = Verdict::from(has_headers);
+        if let Some(wanted) = &self.key {
+            verdict = verdict.and(|| has_key(key, wanted));
+        }
+        if self.wants_undecodable {
+            verdict = verdict.and(|| is_undecodable(key, value).into());
+        }
+        if let Some(text) = &self.text {
+            verdict = verdict.and(|| contains(text));
+        }
+        for field in &self.fields {
+            verdict = verdict.and(|| compare(value, field));
+        }
+        if let Some(Anywhere { text, field, header }) = &self.anywhere {
+            verdict = verdict.and(|| {
+                Verdict::from(has_header(headers.clone(), header, self.folds_text()))
+                    .or(|| compare(value, field))
+                    .or(|| contains(text))
+            });
+        }
+
+        if self.is_inverted { !verdict } else { verdict }
     }
 
-    fn contains(&self, record: &Record<'_>, text: &str) -> bool {
-        let headers = record.headers.flat_map(|(name, value)| [Some(name), value]);
-        let mut parts = [record.value, record.key].into_iter().chain(headers).flatten();
-        parts.any(|part| any_text(part, |it| self.fold(it).contains(text)))
+    fn folds_text(&self) -> bool {
+        self.ignore_case != IgnoreCase::Nowhere
     }
 
-    fn holds(&self, record: &Record<'_>, alternatives: &Alternatives) -> bool {
-        let Some(json) = record.value.and_then(|it| str::from_utf8(it).ok()) else { return false };
-        let holds = |comparison: &Comparison| {
-            Descent { matcher: self, comparison, path: &comparison.path }.holds(json)
+    fn folds_values(&self) -> bool {
+        self.ignore_case == IgnoreCase::InTextHeadersAndFields
+    }
+
+    fn fold_text<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        fold(text, self.folds_text())
+    }
+}
+
+fn fold(text: &str, ignores_case: bool) -> Cow<'_, str> {
+    if !ignores_case {
+        return text.into();
+    }
+    // A sigma has another lowercase form at the end of a word, which the end of a search text need not be.
+    let lower = text.to_lowercase();
+    if lower.contains('ς') { lower.replace('ς', "σ") } else { lower }.into()
+}
+
+fn parse_header(header: &str) -> (String, Option<String>) {
+    match header.split_once('=') {
+        Some((name, value)) => (name.trim().to_owned(), Some(value.trim().to_owned())),
+        None => (header.trim().to_owned(), None),
+    }
+}
+
+fn has_header<'h>(
+    mut headers: impl Iterator<Item = Header<'h>>,
+    (wanted_name, wanted_value): &(String, Option<String>),
+    ignores_case: bool,
+) -> bool {
+    let equals =
+        |bytes: &[u8], wanted: &str| str::from_utf8(bytes).is_ok_and(|it| fold(it, ignores_case) == wanted);
+    headers.any(|(name, value)| {
+        equals(name, wanted_name)
+            && wanted_value.as_ref().is_none_or(|wanted| value.is_some_and(|value| equals(value, wanted)))
+    })
+}
+
+/// A key that decodes to a string matches with or without its quotes.
+fn has_key<'a>(key: Content<'a>, wanted: &str) -> Verdict<'a> {
+    let is_equal = match key {
+        Content::Decoded { stored, json } => {
+            [stored, json].contains(&wanted.as_bytes())
+                || serde_json::from_slice::<String>(json).is_ok_and(|text| text == wanted)
+        }
+        _ => key.bytes() == Some(wanted.as_bytes()),
+    };
+    Verdict::from(is_equal).or(|| key.without_finding())
+}
+
+fn is_undecodable(key: Content<'_>, value: Content<'_>) -> bool {
+    match (key, value) {
+        (Content::Encoded { .. }, _) | (_, Content::Encoded { .. }) => true,
+        (_, Content::Plain(bytes)) => serde_json::from_slice::<IgnoredAny>(bytes).is_err(),
+        (_, Content::Null | Content::Decoded { .. }) => false,
+    }
+}
+
+fn compare<'a>(value: Content<'a>, alternatives: &Alternatives) -> Verdict<'a> {
+    let apply = |comparison: &comparison::Comparison| -> Verdict<'a> {
+        let (Content::Plain(bytes) | Content::Decoded { json: bytes, .. }) = value else {
+            return value.without_finding();
         };
-        alternatives.iter().any(|all| all.iter().all(holds))
-    }
-}
+        let Ok(text) = str::from_utf8(bytes) else { return Verdict::Unknown(NOT_JSON) };
 
-/// Follows a path through a JSON document without building a tree, which would take many times the document's size.
-#[derive(Clone, Copy)]
-struct Descent<'a> {
-    matcher: &'a Matcher,
-    comparison: &'a Comparison,
-    path: &'a [String],
-}
-
-impl Descent<'_> {
-    fn holds(self, json: &str) -> bool {
-        self.deserialize(&mut serde_json::Deserializer::from_str(json)).unwrap_or(false)
-    }
-
-    fn below(self) -> Self {
-        Self { path: &self.path[1..], ..self }
-    }
-
-    /// Compares the value at the end of the path. A list matches if one of its scalar items does.
-    fn compare(self, json: &str, enters_list: bool) -> bool {
-        let Comparison { orders, operand, number, .. } = self.comparison;
-        if json.starts_with('[') && enters_list {
-            return serde_json::Deserializer::from_str(json).deserialize_seq(self).unwrap_or(false);
+        match descent::apply(comparison, text) {
+            Some(verdict) => verdict,
+            None if is_prose(text) => Verdict::NoMatch,
+            None => Verdict::Unknown(NOT_JSON),
         }
-        if json.starts_with(['[', '{']) {
-            return false;
-        }
-        let text = serde_json::from_str::<String>(json).map_or(Cow::from(json), Cow::from);
-        // A number that is stored as a string, as rows of a CSV file are, compares as a number too.
-        let order = match number.zip(Number::parse(&text)) {
-            Some((wanted, found)) => found.compare(wanted),
-            None if number.is_some()
-                && orders.contains(&Ordering::Less) != orders.contains(&Ordering::Greater) =>
-            {
-                None
-            }
-            None => Some((*self.matcher.fold(&text)).cmp(operand)),
-        };
-        order.is_some_and(|it| orders.contains(&it))
+    };
+
+    let mut any = Verdict::NoMatch;
+    for all in alternatives {
+        any = any.or(|| all.iter().fold(Verdict::Match, |so_far, next| so_far.and(|| apply(next))));
     }
+    any
 }
 
-impl<'de> DeserializeSeed<'de> for Descent<'_> {
-    type Value = bool;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<bool, D::Error> {
-        match self.path {
-            [] => Ok(self.compare(<&RawValue as serde::Deserialize>::deserialize(json)?.get(), true)),
-            _ => json.deserialize_any(self),
-        }
-    }
-}
-
-/// Compares an object's key with a name.
-struct IsNamed<'a>(&'a str);
-
-impl<'de> DeserializeSeed<'de> for IsNamed<'_> {
-    type Value = bool;
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<bool, D::Error> {
-        json.deserialize_str(self)
-    }
-}
-
-impl Visitor<'_> for IsNamed<'_> {
-    type Value = bool;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("a field name")
-    }
-
-    fn visit_str<E>(self, name: &str) -> Result<bool, E> {
-        Ok(name == self.0)
-    }
-}
-
-/// A scalar has no fields.
-macro_rules! scalars {
-    ($($visit:ident($($kind:ty)?)),*) => {$(
-        fn $visit<E>(self $(, _: $kind)?) -> Result<bool, E> {
-            Ok(false)
-        }
-    )*};
-}
-
-impl<'de> Visitor<'de> for Descent<'_> {
-    type Value = bool;
-
-    scalars!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("JSON")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<bool, A::Error> {
-        let mut holds = false;
-        while let Some(is_named) = fields.next_key_seed(IsNamed(&self.path[0]))? {
-            if is_named {
-                holds |= fields.next_value_seed(self.below())?;
-            } else {
-                fields.next_value::<IgnoredAny>()?;
-            }
-        }
-        Ok(holds)
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<bool, A::Error> {
-        let (index, mut holds) = (self.path.first().and_then(|it| it.parse::<usize>().ok()), false);
-        for at in 0.. {
-            let item = match index {
-                _ if self.path.is_empty() => {
-                    items.next_element::<&RawValue>()?.map(|it| self.compare(it.get(), false))
-                }
-                None => items.next_element_seed(self)?,
-                Some(index) if index == at => items.next_element_seed(self.below())?,
-                Some(_) => items.next_element::<IgnoredAny>()?.map(|_| false),
-            };
-            let Some(item) = item else { break };
-            holds |= item;
-        }
-        Ok(holds)
-    }
+/// Whether text that is not JSON certainly has no fields: it is neither a damaged object, nor in a binary format.
+fn is_prose(text: &str) -> bool {
+    !text.trim_start().starts_with('{') && text.bytes().all(|byte| byte >= b'\t')
 }
 
 #[cfg(test)]
 mod tests {
-    use log_store::batch::BatchBuilder;
     use proptest::prelude::*;
 
     use super::*;
@@ -255,11 +311,65 @@ mod tests {
     const ORDER: &str = r#"{"id": 9007199254740993, "customer": {"id": 7, "name": "M\u00fcller"}, "total": "12.50",
         "items": [{"sku": "a"}, null, {"sku": "B"}], "tags": ["new", 3], "paid": true, "note": null}"#;
 
+    fn judge<'a>(matcher: &Matcher, value: Content<'a>) -> Verdict<'a> {
+        let headers: [Header<'_>; 1] = [(b"Trace", Some(b"a=b"))];
+        matcher.judge(Content::Plain(b"Key-1"), value, headers.into_iter())
+    }
+
     fn matches(matcher: &Matcher, value: &str) -> bool {
-        let (mut batch, mut holds) = (BatchBuilder::default(), false);
-        batch.append(0, Some(b"Key-1"), Some(value.as_bytes()), &[(b"Trace", Some(b"a=b"))]);
-        super::super::for_each(&batch.build(), |it| holds = matcher.matches(&it)).expect("a batch");
-        holds
+        judge(matcher, Content::Plain(value.as_bytes())) == Verdict::Match
+    }
+
+    fn field(text: &str) -> Matcher {
+        Matcher::default().with_field(text).expect(text)
+    }
+
+    #[test]
+    fn times_compare_as_times() {
+        for at in [
+            r#""2026-01-01T01:00:00.5+02:00""#,
+            r#""2025-12-31 23:00:00.500""#,
+            "1767222000500",
+            "1767222000.5",
+        ] {
+            let value = format!(r#"{{"at": {at}}}"#);
+            for (text, holds) in [
+                ("at < 2026-01-01", true),
+                ("at >= 2026-01-01T00:00:00Z", false),
+                ("at > '2025-12-31T23:00:00Z'", true),
+                ("at = 2025-12-31T18:00:00.5-05:00", true),
+            ] {
+                assert_eq!(
+                    judge(&field(text), Content::Plain(value.as_bytes())),
+                    Verdict::from(holds),
+                    "{text}: {at}"
+                );
+            }
+        }
+        for (text, value) in [("at < 2026-01-01", r#"{"at": 7}"#), ("at < today", r#"{"at": 1767222000500}"#)]
+        {
+            assert!(
+                matches!(judge(&field(text), Content::Plain(value.as_bytes())), Verdict::Unknown(_)),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_missing_field_fails_and_an_undecoded_value_is_unknown() {
+        let inverted = field("a = 1").inverted().expect("a condition");
+        for value in [Content::Null, Content::Plain(b"{}"), Content::Plain(b"[info] text")] {
+            assert_eq!(judge(&field("a != 1"), value), Verdict::NoMatch);
+            assert_eq!(judge(&inverted, value), Verdict::Match);
+        }
+
+        let encoded = Content::Encoded { stored: b"\0\0\0\0\x01", reason: "no schema" };
+        for value in [encoded, Content::Plain(b"{\"a\": 1"), Content::Plain(b"\xff")] {
+            assert!(matches!(judge(&field("a = 1"), value), Verdict::Unknown(_)));
+            assert!(matches!(judge(&inverted, value), Verdict::Unknown(_)));
+            assert_eq!(judge(&field("a = 1").with_key("other"), value), Verdict::NoMatch);
+            assert_eq!(judge(&Matcher::default().with_undecodable(), value), Verdict::Match);
+        }
     }
 
     #[test]
@@ -275,11 +385,11 @@ mod tests {
             "customer.id==7.0",
             "$.customer.id <= 7",
             "customer.id != 70",
-            "customer.name = müller",
-            "customer.name = 'MÜLLER'",
+            "customer.name = Müller",
+            "customer.name = 'Müller'",
             "id = 9007199254740993",
             "total > 9",
-            "items.sku = b",
+            "items.sku = B",
             "items[0].sku = \"a\"",
             "tags = new",
             "tags > 2",
@@ -296,14 +406,15 @@ mod tests {
             "customer.id = 70",
             "id = 7",
             "id = 9007199254740992",
-            "items.0.sku = b",
+            "items.0.sku = B",
             "missing != 1",
             "customer = 7",
             "customer.name > 3",
             "paid.x = true",
             "customer.name != x and total > 99",
             "id = 1 or paid = true and id = 2",
-            "customer.name = mül",
+            "customer.name = Mül",
+            "customer.name = müller",
         ] {
             assert!(!holds(text), "{text}");
         }
@@ -313,6 +424,11 @@ mod tests {
             "a..b = 1",
             "a =",
             "a ! b",
+            "a <> b",
+            "a => 1",
+            "a ~= b",
+            "a = 1 and b === 2",
+            "a < 2026-13-01",
             "a = and b = 1",
             "(a = 1 or a = 2) and b = 3",
             &["a = 1"; 17].join(" or "),
@@ -328,9 +444,9 @@ mod tests {
             "title = War and Peace",
             "title = War and Peace and rule != x",
             "rule = 'a and b = 1'",
-            r#"rule == "a and b = 1" and title > a"#,
+            r#"rule == "a and b = 1" and title > A"#,
             "terms and fees = 2",
-            "state = OR and title > a",
+            "state = OR and title > A",
         ] {
             assert!(matches(&Matcher::default().with_field(text).expect(text), book), "{text}");
         }
@@ -342,17 +458,23 @@ mod tests {
         for matcher in [
             any_case().with_text("MÜLLER"),
             any_case().with_text("key-1"),
-            any_case().with_key("KEY-1"),
-            any_case().with_header("trace"),
-            any_case().with_header("trace = A=b"),
-            Matcher::new(true).with_text("Müller"),
+            any_case().with_key("Key-1"),
+            any_case().with_header("Trace"),
+            any_case().with_anywhere("trace=a=b"),
+            Matcher::new(IgnoreCase::InTextHeadersAndFields).with_header("trace = A=b"),
+            Matcher::new(IgnoreCase::InTextHeadersAndFields)
+                .with_field("items.sku = b")
+                .expect("a comparison"),
+            Matcher::new(IgnoreCase::Nowhere).with_text("Müller"),
         ] {
             assert!(matches(&matcher, ORDER), "{matcher:?}");
         }
         for matcher in [
             any_case().with_key("key"),
-            any_case().with_header("trace=a"),
-            Matcher::new(true).with_text("müller"),
+            Matcher::new(IgnoreCase::InTextHeadersAndFields).with_key("key-1"),
+            any_case().with_header("trace"),
+            any_case().with_header("Trace=a"),
+            Matcher::new(IgnoreCase::Nowhere).with_text("müller"),
         ] {
             assert!(!matches(&matcher, ORDER), "{matcher:?}");
         }

@@ -93,11 +93,11 @@ impl<'a, const WRITES_JSON: bool> Reader<'a, WRITES_JSON> {
             Type::Int => {
                 let long = self.take_long()?;
                 let int = i32::try_from(long).map_err(|_| out_of_range("int", long))?;
-                self.put_json(&int);
+                self.put_integer(id, int.into());
             }
             Type::Long => {
                 let long = self.take_long()?;
-                self.put_json(&long);
+                self.put_integer(id, long);
             }
             Type::Float => {
                 let bits = self.take_little_endian(4)?;
@@ -263,6 +263,17 @@ impl<'a, const WRITES_JSON: bool> Reader<'a, WRITES_JSON> {
         }
     }
 
+    #[inline]
+    fn put_integer(&mut self, id: TypeId, integer: i64) {
+        if WRITES_JSON
+            && self.style == JsonStyle::Typed
+            && let Some(time) = self.avro.times.get(&id).and_then(|time_type| time_type.format(integer))
+        {
+            return self.put_json(&time);
+        }
+        self.put_json(&integer);
+    }
+
     fn put_float(&mut self, value: impl Serialize + Into<f64> + Copy) {
         match value.into() {
             f64::INFINITY => self.put("\"Infinity\""),
@@ -272,7 +283,7 @@ impl<'a, const WRITES_JSON: bool> Reader<'a, WRITES_JSON> {
         }
     }
 
-    /// Writes a decimal as a string, with `scale` digits after the point.
+    /// Writes a decimal with `scale` digits after the point.
     fn put_decimal(&mut self, bytes: &[u8], scale: usize) -> Result<(), Mismatch> {
         let unscaled =
             from_twos_complement(bytes).ok_or_else(|| Mismatch::new("the decimal exceeds its precision"))?;
@@ -281,7 +292,8 @@ impl<'a, const WRITES_JSON: bool> Reader<'a, WRITES_JSON> {
         let (whole, fraction) = digits.split_at(digits.len() - scale);
         let minus = if unscaled < 0 { "-" } else { "" };
         let point = if scale > 0 { "." } else { "" };
-        write!(self.out, "\"{minus}{whole}{point}{fraction}\"").expect("a vector takes any output");
+        let quote = if self.style == JsonStyle::Typed { "" } else { "\"" };
+        write!(self.out, "{quote}{minus}{whole}{point}{fraction}{quote}").expect("a vector takes any output");
         Ok(())
     }
 

@@ -91,6 +91,9 @@ impl<'a> Writer<'a> {
                 self.out.push((*flag).into());
                 Some(())
             }
+            (Type::Int | Type::Long, Value::String(text)) if self.style == JsonStyle::Plain => {
+                self.time(id, text)
+            }
             (Type::Int, _) => self.integer::<i32>(value),
             (Type::Long, _) => self.integer::<i64>(value),
             (Type::Float, _) => self.float(value),
@@ -121,6 +124,17 @@ impl<'a> Writer<'a> {
         let integer = numbers::integer(value).filter(|integer| T::try_from(*integer).is_ok())?;
         self.note_rounding(value, integer, Rounding::Slight);
         put_zigzag(integer, self.out);
+        Some(())
+    }
+
+    /// Writes a date or a timestamp that is given as `JsonStyle::Typed` prints it.
+    fn time(&mut self, id: TypeId, text: &str) -> Option<()> {
+        let count = self.avro.times.get(&id)?.parse(text)?;
+        // A union prefers a branch that keeps the string.
+        if let Some(worst) = &mut self.rounding {
+            *worst = Rounding::ToFloat.max(*worst);
+        }
+        put_zigzag(count, self.out);
         Some(())
     }
 

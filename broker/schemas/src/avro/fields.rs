@@ -2,8 +2,11 @@
 //!
 //! Most logical types are only in the schema's JSON (its *outline*), so that is traversed along with the parsed types.
 
+use std::collections::BTreeSet;
+
 use super::{Avro, Type, TypeId};
 use crate::{
+    JsonStyle,
     fields::{Branch, FieldType, Kind, Presence},
     tree::Value,
 };
@@ -25,6 +28,38 @@ impl Avro {
             }
         }
         names
+    }
+
+    pub(crate) fn may_have_field(&self, path: &[String]) -> bool {
+        // Each entry is a type, and how many names of the path lead to it.
+        let mut pending = vec![(self.root, 0)];
+        let mut seen = BTreeSet::new();
+        while let Some((id, depth)) = pending.pop() {
+            let Some(name) = path.get(depth) else { return true };
+            if !seen.insert((id, depth)) {
+                continue;
+            }
+
+            match &self.types[id] {
+                Type::Record(_, fields) => {
+                    let named = fields.iter().find(|field| field.name == *name);
+                    pending.extend(named.map(|field| (field.type_id, depth + 1)));
+                }
+                Type::Map(values) => pending.push((*values, depth + 1)),
+                Type::Array(items) => {
+                    pending.push((*items, depth + usize::from(name.parse::<usize>().is_ok())))
+                }
+                Type::Union(branches) if self.omits_branch_name(branches, JsonStyle::Plain) => {
+                    pending.extend(branches.iter().map(|branch| (*branch, depth)));
+                }
+                Type::Union(branches) => {
+                    let named = branches.iter().find(|branch| self.types[**branch].name() == name);
+                    pending.extend(named.map(|branch| (*branch, depth + 1)));
+                }
+                _ => {}
+            }
+        }
+        false
     }
 
     /// The type of a top-level field, or of the whole value if `name` is `None`.
@@ -85,7 +120,7 @@ impl Avro {
 }
 
 /// Returns `None` for null, and for the logical types that cannot be written as text.
-fn kind_of(avro_type: &Type, logical_type: &str) -> Option<Kind> {
+pub(super) fn kind_of(avro_type: &Type, logical_type: &str) -> Option<Kind> {
     let (without_unit, unit_ns) = match logical_type.rsplit_once('-') {
         Some((name, "millis")) => (name, 1_000_000),
         Some((name, "micros")) => (name, 1_000),

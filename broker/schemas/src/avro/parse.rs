@@ -8,7 +8,7 @@ mod attributes;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use self::attributes::{check_name, qualified, required, required_string, string_list};
-use super::{Avro, Field, Name, Type, TypeId, without_comments};
+use super::{Avro, Field, Name, Type, TypeId, times::TimeType, without_comments};
 use crate::{
     limits::{DERIVED_BYTES, Mismatch, Origin, PARTS},
     source::{Dependencies, TreeParser},
@@ -42,6 +42,7 @@ impl Avro {
         let mut avro = Self {
             types: parser.types,
             root: root.id,
+            times: parser.times,
             outline: root.outline,
             definitions: parser.definitions,
             memory,
@@ -60,6 +61,7 @@ struct ParsedType {
 
 struct Parser {
     types: Vec<Type>,
+    times: BTreeMap<TypeId, TimeType>,
     /// The outline of each named type's definition, by its full name.
     definitions: BTreeMap<String, Value>,
     /// The named types whose definitions have begun, by their full names.
@@ -79,6 +81,7 @@ impl Parser {
     fn new(origin: Origin) -> Self {
         Self {
             types: Vec::new(),
+            times: BTreeMap::new(),
             definitions: BTreeMap::new(),
             defined: HashMap::new(),
             declared: HashMap::new(),
@@ -217,7 +220,14 @@ impl Parser {
         if let Type::Bytes(decimal) = &mut primitive {
             *decimal = attributes::decimal(object);
         }
-        ParsedType { id: self.add(primitive), outline: Value::Object(object.clone()) }
+
+        let logical_type = object.get("logicalType").and_then(Value::as_str).unwrap_or_default();
+        let time_type = TimeType::of(&primitive, logical_type);
+        let id = self.add(primitive);
+        if let Some(time_type) = time_type {
+            self.times.insert(id, time_type);
+        }
+        ParsedType { id, outline: Value::Object(object.clone()) }
     }
 
     /// Parses an array or a map, whose attribute `key` has the type of its items.

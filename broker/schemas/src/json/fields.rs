@@ -21,6 +21,12 @@ impl JsonSchema {
         names.into_iter().collect()
     }
 
+    /// An object may have properties that its schema does not list, unless the schema forbids them. Only the first
+    /// name of the path is checked.
+    pub(crate) fn may_have_field(&self, path: &[String]) -> bool {
+        self.field_type(path.first().map(String::as_str)).is_some()
+    }
+
     /// The type of a top-level property, or of the whole value if `name` is `None`. Returns `None` if no value is
     /// allowed.
     pub(crate) fn field_type(&self, name: Option<&str>) -> Option<FieldType> {

@@ -4,7 +4,7 @@ use prost_reflect::{Cardinality, FieldDescriptor, Kind as ProtobufKind, MessageD
 
 use super::{
     Protobuf,
-    mapping::{Field, WRAPPED_VALUE},
+    mapping::{Field, JsonForm, WRAPPED_VALUE},
 };
 use crate::fields::{Branch, FieldType, Kind, Presence};
 
@@ -18,6 +18,18 @@ impl Protobuf {
     pub(crate) fn field_names(&self, indexes: &[u8]) -> Vec<String> {
         let Some(message) = self.message_at(indexes) else { return Vec::new() };
         message.descriptor_proto().field.iter().map(|field| field.name().to_owned()).collect()
+    }
+
+    /// A record can be of any message of the file.
+    pub(crate) fn may_have_field(&self, path: &[String]) -> bool {
+        let mut pending: Vec<MessageDescriptor> = self.file.messages().collect();
+        while let Some(message) = pending.pop() {
+            if leads_to_field(message.clone(), path) {
+                return true;
+            }
+            pending.extend(message.child_messages().filter(|child| !child.is_map_entry()));
+        }
+        false
     }
 
     /// The type of a field of that message, or of the whole message if `name` is `None`.
@@ -37,6 +49,24 @@ impl Protobuf {
         let field = message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name))?;
         Some(describe_field(&field))
     }
+}
+
+fn leads_to_field(mut message: MessageDescriptor, path: &[String]) -> bool {
+    // A field's name cannot be a number, so a number is an index.
+    let mut names = path.iter().filter(|name| name.parse::<usize>().is_err()).peekable();
+    while let Some(name) = names.next() {
+        // Types such as `Struct`, and maps, have names that the message does not declare.
+        if JsonForm::of(&message) != JsonForm::Fields || message.is_map_entry() {
+            return true;
+        }
+
+        match message.get_field_by_name(name).map(|field| field.kind()) {
+            Some(ProtobufKind::Message(inner)) => message = inner,
+            Some(_) => return names.peek().is_none(),
+            None => return false,
+        }
+    }
+    true
 }
 
 fn describe_field(field: &FieldDescriptor) -> FieldType {

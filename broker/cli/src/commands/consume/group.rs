@@ -100,7 +100,7 @@ impl<'a> Membership<'a> {
             committed: BTreeMap::new(),
             printed: BTreeMap::new(),
             unreachable_since: None,
-            may_warn_of_offset: arguments.offset.is_some(),
+            may_warn_of_offset: arguments.selection.offset.is_some(),
         }
     }
 

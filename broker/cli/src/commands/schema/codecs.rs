@@ -5,21 +5,27 @@ use std::{
     sync::Arc,
 };
 
+use alluvium_api::search::SearchRequest;
 use alluvium_cli_connection::{
     context::Context,
-    http::{Api, UrlArgs, failure},
+    http::{Api, Request, UrlArgs, encoded, failure},
 };
 use alluvium_cli_terminal::notice::warn;
 use alluvium_client::failure::Failure;
-use alluvium_formats::records::json::ConsumedRecord;
+use alluvium_formats::records::{
+    json::ConsumedRecord,
+    matcher::{Header, Matcher},
+};
 use alluvium_schemas::{
     Decoder, Encoder, Encoders, JsonStyle, Notes, Schema, Source,
+    filtering::Judgement,
     limits::{REFERENCES as MAX_REFERENCES, STACK_BYTES},
     registry::{Code, SchemaValue},
     wire::{Part, SchemaKey},
 };
 use clap::Args;
-use serde_json::Value;
+use hyper::Method;
+use serde_json::{Value, json};
 
 use super::registry::{get, has_code, versions_path};
 
@@ -107,12 +113,35 @@ pub(crate) struct Decoding {
 }
 
 impl Decoding {
-    pub(crate) async fn connect(context: &Context, urls: &UrlArgs) -> Result<Self, Failure> {
-        Ok(Self {
-            api: Api::connect(context, urls).await?,
-            decoder: Decoder::new(JsonStyle::Plain),
-            warnings: 0,
-        })
+    pub(crate) async fn connect(
+        context: &Context,
+        urls: &UrlArgs,
+        style: JsonStyle,
+    ) -> Result<Self, Failure> {
+        Ok(Self { api: Api::connect(context, urls).await?, decoder: Decoder::new(style), warnings: 0 })
+    }
+
+    /// Fails if the topic's schemas lack a field that one of the `comparisons` names. The broker decides that, in a
+    /// search of no records. Another vendor's registry has no such search.
+    pub(crate) async fn require_fields(&self, topic: &str, comparisons: &[String]) -> Result<(), Failure> {
+        for comparison in comparisons {
+            let body = SearchRequest {
+                field: Some(comparison.clone()),
+                decode: true,
+                from: Some("start".to_owned()),
+                ..SearchRequest::default()
+            };
+            let request = Request::new(Method::POST, format!("topics/{}/search", encoded(topic)));
+            if let (400, body) = self.api.send(&request.body(json!(body).to_string())).await? {
+                return Err(Failure::usage("--where", failure(topic, 400, &body).message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the conditions to a record whose schemas `prepare` has fetched.
+    pub(crate) fn judge(&self, matcher: &Matcher, record: &ConsumedRecord) -> Judgement {
+        self.decoder.judge(matcher, record.into(), headers_of(record))
     }
 
     /// Fetches the schemas of these records.
@@ -166,6 +195,10 @@ impl Decoding {
         let more = if self.warnings == MAX_WARNINGS { "; only JSON output reports further ones" } else { "" };
         warn(format!("{topic}-{partition}, offset {offset}: the {part} is not decoded: {reason}{more}"));
     }
+}
+
+pub(crate) fn headers_of(record: &ConsumedRecord) -> impl Iterator<Item = Header<'_>> + Clone {
+    record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()))
 }
 
 /// Runs `work` on a thread with a large stack, which parsing and encoding with deeply nested schemas needs.

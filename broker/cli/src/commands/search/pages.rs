@@ -1,13 +1,16 @@
 //! Follows a broker's search from page to page, and keeps account of what it could not cover.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, rc::Rc, sync::Arc, time::Duration};
 
-use alluvium_api::search::{FoundRecord, Record, Records, SearchPage, SearchRequest, TransactionOutcome};
+use alluvium_api::search::{
+    FoundRecord, Record, Records, SearchPage, SearchRequest, TransactionOutcome, Undecided,
+};
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, Request, encoded},
 };
-use alluvium_cli_terminal::notice::note;
+use alluvium_cli_records::selection::{TimeRange, stop_of, undecided_failures};
+use alluvium_cli_terminal::notice::{note, warn};
 use alluvium_client::{
     BACKOFF, Client, TopicPartition,
     failure::{Exit, Failure},
@@ -17,7 +20,7 @@ use alluvium_formats::{
     records::json::{ConsumedRecord, json_to_bytes},
 };
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::Notes;
+use alluvium_schemas::{JsonStyle, Notes};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -38,16 +41,17 @@ pub(super) struct Found {
     /// Whether `record` holds only the beginning of its key, value or headers.
     pub(super) is_truncated: bool,
     /// The record is too large for the broker to decompress, so it may or may not match.
-    pub(super) is_unexamined: bool,
+    is_unexamined: bool,
     /// `Aborted` or `Open`, for a record of such a transaction.
     pub(super) uncommitted: Option<TransactionOutcome>,
 }
 
 pub(super) struct Pages {
-    api: Api,
-    topic: Arc<str>,
+    api: Rc<Api>,
+    pub(super) topic: Arc<str>,
     /// The fields that all requests share.
     conditions: SearchRequest,
+    range: OffsetSpec,
     /// How long to wait for a partition that is unavailable.
     patience: Duration,
     /// The offsets that are left, by partition. No range is empty.
@@ -56,33 +60,40 @@ pub(super) struct Pages {
     total: u64,
     /// How many records were too large to search.
     unexamined: usize,
+    undecided: Undecided,
+    /// Whether a page came from a broker that does not report undecided records.
+    has_older_broker: bool,
     /// Why the search is incomplete.
     failures: Vec<Failure>,
 }
 
 impl Pages {
-    pub(super) fn new(context: &Context, api: Api, arguments: &SearchArgs) -> Self {
-        let filter = &arguments.filter;
+    pub(super) fn new(
+        context: &Context,
+        api: Rc<Api>,
+        topic: Arc<str>,
+        arguments: &SearchArgs,
+        range: OffsetSpec,
+    ) -> Self {
         let conditions = SearchRequest {
-            key: filter.key.clone(),
-            headers: filter.header.clone(),
-            fields: filter.field.clone(),
-            text: filter.text.clone(),
-            match_case: filter.match_case,
             decode: arguments.print.decode,
+            typed: arguments.print.style() == JsonStyle::Typed,
             forward: !arguments.reverse,
             isolation: (arguments.isolation == "read_uncommitted").then(|| arguments.isolation.clone()),
-            ..SearchRequest::default()
+            ..arguments.selection.conditions()
         };
 
         Self {
             api,
-            topic: arguments.topic.as_str().into(),
+            topic,
             conditions,
+            range,
             patience: Duration::from_millis(context.settings.timeout_ms),
             unsearched: BTreeMap::new(),
             total: 0,
             unexamined: 0,
+            undecided: Undecided::default(),
+            has_older_broker: false,
             failures: Vec::new(),
         }
     }
@@ -92,8 +103,8 @@ impl Pages {
         &mut self,
         client: &Client,
         partitions: &[TopicPartition],
-        range: OffsetSpec,
     ) -> Result<(), Failure> {
+        let range = self.range;
         let mut watermarks = BTreeMap::new();
         for (partition, response) in client.each_watermarks(partitions).await? {
             match response {
@@ -105,13 +116,8 @@ impl Pages {
             }
         }
 
-        // Timestamps may be out of order, so a record of a time range can be anywhere up to the end of the log.
-        let last = match range.to {
-            None | Some(Bound::Time(_)) => Bound::End,
-            Some(bound) => bound,
-        };
         let starts = client.resolve(range.from, &watermarks).await?;
-        let stops = client.resolve(last, &watermarks).await?;
+        let stops = client.resolve(stop_of(&range), &watermarks).await?;
 
         for (partition, (log_start, log_end)) in &watermarks {
             let offsets = starts[partition].max(*log_start)..stops[partition].min(*log_end);
@@ -150,7 +156,8 @@ impl Pages {
         self.unsearched.remove(&partition);
     }
 
-    pub(super) fn into_failures(self) -> Vec<Failure> {
+    pub(super) fn into_failures(mut self) -> Vec<Failure> {
+        self.failures.extend(undecided_failures(&self.topic, &self.undecided));
         self.failures
     }
 
@@ -175,11 +182,42 @@ impl Pages {
         }
 
         self.advance(&page)?;
-        page.records.into_iter().map(|found| self.parse_match(found)).collect()
+        match page.undecided {
+            Some(undecided) => self.undecided.append(undecided),
+            None => self.warn_of_older_broker(),
+        }
+
+        let mut matches = Vec::new();
+        for found in page.records {
+            let found = self.parse_match(found)?;
+            if !self.wants(&found) {
+                continue;
+            }
+            if found.is_unexamined {
+                self.report_unexamined(&found.record);
+            } else {
+                matches.push(found);
+            }
+        }
+        Ok(matches)
+    }
+
+    /// Applies the conditions that the broker's search does not have.
+    fn wants(&self, found: &Found) -> bool {
+        let is_hidden = found.uncommitted.is_some() && self.conditions.isolation.is_none();
+        TimeRange::of(&self.range).contains(found.record.timestamp) && !is_hidden
+    }
+
+    fn warn_of_older_broker(&mut self) {
+        if !std::mem::replace(&mut self.has_older_broker, true) {
+            warn(
+                "a broker of version 0.3.0 is searching: it ignores case, and takes a record that does not decode for no match",
+            );
+        }
     }
 
     /// Notes that the search is incomplete, because the broker could not examine this record.
-    pub(super) fn report_unexamined(&mut self, record: &ConsumedRecord) {
+    fn report_unexamined(&mut self, record: &ConsumedRecord) {
         self.unexamined += 1;
         if self.unexamined > MAX_UNEXAMINED {
             return;
@@ -206,6 +244,7 @@ impl Pages {
             .with("limit", Some(1))
             .with("isolation", Some("read_uncommitted"))
             .with("decode", Some(self.conditions.decode))
+            .with("typed", self.conditions.typed.then_some(true))
             .waiting(self.patience);
         let response: Records = self.call(request).await?;
 
@@ -221,14 +260,6 @@ impl Pages {
             return Ok(None);
         }
         Ok(Some(Found { uncommitted: preview.uncommitted, ..whole }))
-    }
-
-    /// The topic's newest record, if it can be read.
-    pub(super) async fn sample(&self) -> Option<Found> {
-        let body =
-            SearchRequest { limit: Some(1), decode: self.conditions.decode, ..SearchRequest::default() };
-        let page = self.fetch_page(&body).await.ok()?;
-        self.parse_match(page.records.into_iter().next()?).ok()
     }
 
     /// One offset of each partition, as in `0:12,1:40`.

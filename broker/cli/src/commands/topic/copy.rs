@@ -24,12 +24,13 @@ mod writer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Once, OnceLock},
+    sync::{Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
+use alluvium_api::search::Undecided;
 use alluvium_cli_connection::{context::Context, http::UrlArgs};
-use alluvium_cli_records::record_filter::FilterArgs;
+use alluvium_cli_records::selection::{SelectionArgs, undecided_failures};
 use alluvium_cli_terminal::{
     confirmation::confirm,
     error::CommandError,
@@ -85,14 +86,8 @@ pub(crate) struct CopyArgs {
     /// The topic to write, which must exist
     #[arg(value_name = "TARGET")]
     target: String,
-    /// Start position or range [default: from the start to the current end]
-    #[arg(short, long, value_name = "SPEC", allow_hyphen_values = true)]
-    offset: Option<String>,
-    /// Only these partitions of the source
-    #[arg(short, long, value_name = "N,..", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(0..))]
-    partitions: Vec<i32>,
     #[command(flatten)]
-    filter: FilterArgs,
+    selection: SelectionArgs,
     /// Apply the filters to the JSON of records that are encoded with a schema; they are still copied unchanged
     #[arg(long)]
     decode: bool,
@@ -128,8 +123,8 @@ struct Job<'a> {
     name: String,
     /// That of `--partitioner`, or else the one that this run has detected.
     partitioner: OnceLock<Partitioner>,
-    /// Prints the suggestion of `--decode` only once.
-    decoding_hint: Once,
+    /// The records that this run has left out, because the conditions could not be applied to them.
+    undecided: Mutex<Undecided>,
 }
 
 /// What this run has done with the records of each source partition.
@@ -147,15 +142,17 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
         let hint = "to read its records again, alluvium group seek GROUP --to POSITION";
         return Err(Failure::usage("TARGET", message).hint(hint).into());
     }
-    let spec = range::parse(arguments.offset.as_deref(), context.clock.now_ms())?;
-    let matcher = arguments.filter.matcher()?;
+    let spec = arguments.selection.range(context.clock.now_ms())?;
+    let matcher = arguments.selection.matcher()?;
 
     let client = Client::connect(&context.settings).await?;
     let topics = Topics::describe(client, &arguments.source, &arguments.target).await?;
     let name = name_of(arguments, &topics);
     let partitioner = arguments.partitioner.map_or_else(OnceLock::new, OnceLock::from);
     let job =
-        Job { context, arguments, spec, matcher, topics, name, partitioner, decoding_hint: Once::new() };
+        Job { context, arguments, spec, matcher, topics, name, partitioner, undecided: Mutex::default() };
+
+    filter::require_fields(&job).await?;
 
     // `Store::open` fences a run that is under way, so everything that can refuse comes first. That run may get further
     // until then, so the checkpoint is read again afterwards.
@@ -183,19 +180,34 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
 /// Derives the copy's name from everything that selects its records, so that the same command finds its checkpoint. A
 /// relative time counts as it was typed, and a recreated topic has another ID.
 fn name_of(arguments: &CopyArgs, topics: &Topics) -> String {
-    let FilterArgs { key, header, field, text, match_case } = &arguments.filter;
-    let partitions: BTreeSet<i32> = arguments.partitions.iter().copied().collect();
-    let selection = json!([
-        topics.source.id.to_string(),
-        topics.target.id.to_string(),
-        arguments.offset.as_deref().unwrap_or("start"),
+    let SelectionArgs {
+        offset,
         partitions,
-        [key, header, field, text],
+        key,
+        header,
+        field,
+        text,
+        undecodable,
+        invert,
         match_case,
-        arguments.decode,
-    ]);
+        ignore_case,
+    } = &arguments.selection;
+    let partitions: BTreeSet<i32> = partitions.iter().copied().collect();
+    let mut selection = vec![
+        json!(topics.source.id.to_string()),
+        json!(topics.target.id.to_string()),
+        json!(offset.as_deref().unwrap_or("start")),
+        json!(partitions),
+        json!([key, header, field, text]),
+        json!(match_case),
+        json!(arguments.decode),
+    ];
+    // Without these flags, a copy has the name that 0.3.0 gives it.
+    if *undecodable || *invert || *ignore_case {
+        selection.push(json!([undecodable, invert, ignore_case]));
+    }
 
-    let checksum = crc32c(selection.to_string().as_bytes());
+    let checksum = crc32c(json!(selection).to_string().as_bytes());
     format!("{NAME_PREFIX}{}.{}.{checksum:08x}", arguments.source, arguments.target)
 }
 
@@ -265,6 +277,15 @@ fn print_report(
         report.fail(Failure::local(Exit::Failed, "RECORDS_DELETED", &job.arguments.source, message));
     }
 
+    let undecided = job.undecided.lock().unwrap_or_else(PoisonError::into_inner);
+    for failure in undecided_failures(&job.arguments.source, &undecided) {
+        report.fail(failure);
+    }
+    if undecided.count == 0 && checkpoint.ranges.values().any(|range| range.has_undecided) {
+        let message = "the copy is incomplete: an earlier run left out records that the conditions cannot be applied to";
+        report.fail(Failure::local(Exit::Failed, "UNDECIDED_RECORDS", &job.arguments.source, message));
+    }
+
     let is_interrupted = matches!(outcome, Ok(Exit::Interrupted));
     match outcome {
         Err(failure) if is_transient(&failure) => report.fail(failure.hint(CONTINUE)),
@@ -283,7 +304,7 @@ fn result_of(arguments: &CopyArgs, range: &Range, counts: Counts) -> &'static st
         "stopped"
     } else if arguments.dry_run && counts.rejected > 0 && !arguments.skip_rejected {
         "would stop"
-    } else if range.is_overtaken {
+    } else if range.is_overtaken || range.has_undecided {
         "incomplete"
     } else if counts.copied == 0 {
         "nothing to copy"

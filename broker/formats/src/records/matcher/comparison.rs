@@ -1,16 +1,21 @@
-//! Parses comparisons of JSON fields, such as `city = Kyoto and cents > 4000`.
+//! Parses and applies comparisons of JSON fields, such as `city = Kyoto and cents > 4000`.
 
-use std::cmp::Ordering;
+use std::{borrow::Cow, cmp::Ordering};
+
+use super::{Verdict, fold};
+use crate::records::field_time;
 
 /// Each comparison reads a record's value once.
 const MAX_COMPARISONS: usize = 16;
 const SIGNS: [char; 4] = ['!', '<', '>', '='];
+const OTHER_TYPE: &str =
+    "the field cannot be compared with that value: only one of them is a time, or a number";
 
 /// Holds if all comparisons of any one list do.
 pub(super) type Alternatives = Vec<Vec<Comparison>>;
 
 /// `and` and `or` join comparisons only if there is one on each side, so `title = War and Peace` needs no quotes.
-pub(super) fn parse(text: &str) -> Result<Alternatives, String> {
+pub(super) fn parse(text: &str, ignores_case: bool) -> Result<Alternatives, String> {
     let joints = joints(text);
     let mut alternatives = Vec::new();
     let mut all = Vec::new();
@@ -18,20 +23,20 @@ pub(super) fn parse(text: &str) -> Result<Alternatives, String> {
     for (at, joint) in joints.iter().enumerate() {
         let left = &text[start..joint.start];
         let right = &text[joint.end..joints.get(at + 1).map_or(text.len(), |it| it.start)];
-        if left.contains(SIGNS) && !ends_inside_quotes(left) && Comparison::parse(right).is_ok() {
+        if left.contains(SIGNS) && !ends_inside_quotes(left) && split(right).is_some() {
             if [left, right].iter().any(|it| it.trim_start().starts_with('(')) {
                 return Err(
                     "comparisons cannot be put in parentheses; 'and' binds more tightly than 'or'".into()
                 );
             }
-            all.push(Comparison::parse(left)?);
+            all.push(Comparison::parse(left, ignores_case)?);
             if joint.is_or {
                 alternatives.push(std::mem::take(&mut all));
             }
             start = joint.end;
         }
     }
-    all.push(Comparison::parse(&text[start..])?);
+    all.push(Comparison::parse(&text[start..], ignores_case)?);
     alternatives.push(all);
     match alternatives.iter().flatten().count() {
         ..=MAX_COMPARISONS => Ok(alternatives),
@@ -68,58 +73,119 @@ fn ends_inside_quotes(comparison: &str) -> bool {
     }
 }
 
+/// Splits a comparison into its path, its operator, which may be an unknown one, and its operand.
+fn split(text: &str) -> Option<(&str, &str, &str)> {
+    let start = text[..text.find(SIGNS)?].trim_end_matches('~').len();
+    let (path, rest) = text.split_at(start);
+    let operand = rest.trim_start_matches(|sign: char| sign == '~' || SIGNS.contains(&sign));
+    let operator = &rest[..rest.len() - operand.len()];
+
+    let is_complete = !path.trim().is_empty() && operator != "!" && !operand.trim().is_empty();
+    is_complete.then(|| (path.trim(), operator, operand.trim()))
+}
+
 #[derive(Debug)]
 pub(super) struct Comparison {
     pub(super) path: Vec<String>,
     /// The orders of the field's value relative to `operand` that match.
-    pub(super) orders: &'static [Ordering],
-    pub(super) operand: String,
+    orders: &'static [Ordering],
+    operand: String,
+    ignores_case: bool,
     /// The operand as a number, unless it was quoted.
-    pub(super) number: Option<Number>,
+    number: Option<Number>,
+    /// The operand as a time, in nanoseconds since 1970.
+    pub(super) time: Option<i128>,
 }
 
 impl Comparison {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str, ignores_case: bool) -> Result<Self, String> {
         use Ordering::{Equal, Greater, Less};
-        const OPERATORS: [(&str, &[Ordering]); 7] = [
-            ("!=", &[Less, Greater]),
-            ("<=", &[Less, Equal]),
-            (">=", &[Greater, Equal]),
-            ("==", &[Equal]),
-            ("=", &[Equal]),
-            ("<", &[Less]),
-            (">", &[Greater]),
-        ];
         let invalid = || {
             format!(
                 "'{text:.100}' is not a comparison: write a field, one of = != < <= > >=, and a value, as in customer.id = 7"
             )
         };
-        let (path, rest) = text.split_at(text.find(SIGNS).ok_or_else(invalid)?);
-        let (operand, orders) = OPERATORS
-            .iter()
-            .find_map(|(it, orders)| Some((rest.strip_prefix(it)?.trim(), *orders)))
-            .ok_or_else(invalid)?;
-        let path = path.trim().replace('[', ".").replace(']', "");
+
+        let (path, operator, operand) = split(text).ok_or_else(invalid)?;
+        let orders: &'static [Ordering] = match operator {
+            "=" | "==" => &[Equal],
+            "!=" => &[Less, Greater],
+            "<" => &[Less],
+            "<=" => &[Less, Equal],
+            ">" => &[Greater],
+            ">=" => &[Greater, Equal],
+            _ => return Err(format!("'{operator:.20}' is not an operator: write one of = != < <= > >=")),
+        };
+
+        let path = path.replace('[', ".").replace(']', "");
         let path: Vec<_> =
             path.trim_start_matches("$.").trim_start_matches('.').split('.').map(str::to_owned).collect();
-        if operand.is_empty() || path.iter().any(String::is_empty) {
+        if path.iter().any(String::is_empty) {
             return Err(invalid());
         }
+
         let single_quoted = || Some(operand.strip_prefix('\'')?.strip_suffix('\'')?.to_owned());
         let quoted = serde_json::from_str::<String>(operand).ok().or_else(single_quoted);
-        let number = Number::parse(operand);
-        let operand = quoted.unwrap_or_else(|| operand.to_owned());
-        Ok(Self { path, orders, operand, number })
+        let unquoted = quoted.as_deref().unwrap_or(operand);
+        let comparison = Self {
+            path,
+            orders,
+            operand: fold(unquoted, ignores_case).into_owned(),
+            ignores_case,
+            number: Number::parse(operand),
+            time: field_time::parse(unquoted),
+        };
+        if comparison.needs_order() && comparison.time.is_none() && field_time::begins_with_date(operand) {
+            return Err(format!("'{operand:.100}' is not a valid time: write it as 2026-02-14T08:00:00Z"));
+        }
+        Ok(comparison)
+    }
+
+    /// Whether the operator is neither `=` nor `!=`.
+    fn needs_order(&self) -> bool {
+        self.orders.contains(&Ordering::Less) != self.orders.contains(&Ordering::Greater)
+    }
+
+    /// Compares a JSON scalar with the operand.
+    pub(super) fn apply(&self, json: &str) -> Verdict<'static> {
+        let verdict_of = |order: Ordering| Verdict::from(self.orders.contains(&order));
+        let text = serde_json::from_str::<String>(json).map_or(Cow::from(json), Cow::from);
+
+        // A number that is stored as a string, as rows of a CSV file are, compares as a number too.
+        let number = Number::parse(&text);
+        if let Some((found, wanted)) = number.zip(self.number) {
+            return found.compare(wanted).map_or(Verdict::NoMatch, verdict_of);
+        }
+
+        let time = field_time::parse(&text);
+        let found_time = time.or_else(|| number?.as_time());
+        let wanted_time = self.time.or_else(|| self.number?.as_time());
+        if let Some((found, wanted)) = found_time.zip(wanted_time) {
+            return verdict_of(found.cmp(&wanted));
+        }
+
+        if self.needs_order() {
+            let is_json_number = number.is_some() && !json.starts_with('"');
+            if json == "null" {
+                return Verdict::NoMatch;
+            }
+            if time.is_some() || self.time.is_some() || is_json_number {
+                return Verdict::Unknown(OTHER_TYPE);
+            }
+            if self.number.is_some() {
+                return Verdict::NoMatch;
+            }
+        }
+        verdict_of((*fold(&text, self.ignores_case)).cmp(self.operand.as_str()))
     }
 }
 
 /// A JSON number. Whole numbers compare exactly, because IDs often exceed the precision of a float.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Number(Option<i128>, f64);
+struct Number(Option<i128>, f64);
 
 impl Number {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let is_numeric = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
         if !is_numeric {
             return None;
@@ -127,7 +193,23 @@ impl Number {
         Some(Self(text.parse().ok(), text.parse().ok()?))
     }
 
-    pub(super) fn compare(self, other: Self) -> Option<Ordering> {
+    /// Nanoseconds since 1970. The unit is the one that gives a time between 1973 and 2262.
+    fn as_time(self) -> Option<i128> {
+        let whole = self.0.unwrap_or(self.1 as i128);
+        let unit_ns: i128 = match whole.checked_ilog10()? + 1 {
+            9 | 10 => 1_000_000_000,
+            11..=14 => 1_000_000,
+            15..=17 => 1_000,
+            18 | 19 => 1,
+            _ => return None,
+        };
+
+        // A double holds a time in seconds to within a microsecond.
+        let fraction_us = (self.1.fract() * unit_ns as f64 / 1e3).round() as i128;
+        Some(whole * unit_ns + fraction_us * 1_000)
+    }
+
+    fn compare(self, other: Self) -> Option<Ordering> {
         self.0.zip(other.0).map_or(self.1.partial_cmp(&other.1), |(a, b)| Some(a.cmp(&b)))
     }
 }

@@ -6,8 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use alluvium_formats::records::{bounded, json::ConsumedRecord};
-use alluvium_schemas::{Decoder, JsonStyle, Notes, wire::SchemaKey};
+use alluvium_formats::records::{bounded, json::ConsumedRecord, matcher::Matcher};
+use alluvium_schemas::{
+    Decoder, JsonStyle, Notes,
+    wire::{Part, SchemaKey},
+};
 use bytes::Bytes;
 use log_store::{RecordBatch, batch::record::Record};
 
@@ -23,8 +26,8 @@ const MAX_SCHEMAS: usize = 1000;
 const KEPT_BYTES: usize = 64 << 10;
 const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
-/// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, and with notes on its
-/// schema IDs and errors. Runs on another thread, until `step` breaks or `time` is up. Returns `state`, and the offset at
+/// Calls `step` with each record of a batch in `offsets`: as it is stored, as the client sees it, with notes on its
+/// schema IDs and errors, and with the decoder. Runs on another thread, until `step` breaks or `time` is up. Returns `state`, and the offset at
 /// which the time was up. `kept` holds the reader's schemas from one batch to the next.
 ///
 /// Fails, so that the read is retried, if the registry is needed but unavailable.
@@ -33,7 +36,7 @@ pub(crate) async fn fold<S: Send + 'static>(
     kept: &mut Decoder,
     (batch, offsets, time): (&RecordBatch, Range<i64>, Duration),
     mut state: S,
-    step: impl Fn(&mut S, Record<'_>, Record<'_>, Notes) -> ControlFlow<()> + Send + 'static,
+    step: impl Fn(&mut S, Record<'_>, Record<'_>, Notes, &Decoder) -> ControlFlow<()> + Send + 'static,
 ) -> Result<(S, Option<i64>), ServiceError> {
     let mut decoder = kept.clone();
     let mut keys = BTreeSet::new();
@@ -75,7 +78,7 @@ pub(crate) async fn fold<S: Send + 'static>(
                 value: value.as_deref().or(stored.value),
                 ..stored
             };
-            step(&mut state, stored, decoded, notes)
+            step(&mut state, stored, decoded, notes, &decoder)
         });
         read.map(|()| (state, stopped_at)).map_err(corrupt)
     };
@@ -105,6 +108,46 @@ async fn look_up(
         decoder.insert(key, found);
     }
     Ok(memory)
+}
+
+/// Fails if no version of the subject for a topic's values has a field that `matcher` compares. Without such a
+/// subject, any field may exist.
+pub(crate) async fn require_fields(
+    caller: &Caller,
+    topic: &str,
+    matcher: &Matcher,
+) -> Result<(), ServiceError> {
+    let subject = Part::Value.subject_of(topic);
+    if lacking_path(&Registry::known(caller), &subject, matcher).await?.is_none() {
+        return Ok(());
+    }
+
+    // The field may be in a version that this node has not seen yet.
+    let registry = Registry::current(caller).await?;
+    match lacking_path(&registry, &subject, matcher).await? {
+        Some(path) => {
+            Err(ServiceError::invalid(format!("no schema of '{subject}' has the field '{path:.100}'")))
+        }
+        None => Ok(()),
+    }
+}
+
+async fn lacking_path(
+    registry: &Registry<'_>,
+    subject: &str,
+    matcher: &Matcher,
+) -> Result<Option<String>, ServiceError> {
+    let Ok(versions) = registry.versions(subject, /* with_deleted */ true) else { return Ok(None) };
+
+    let mut lacking: Vec<&[String]> = matcher.paths().collect();
+    for version in versions.into_iter().rev() {
+        if lacking.is_empty() {
+            break;
+        }
+        let Ok(schema) = registry.parse(&version.entry).await? else { return Ok(None) };
+        lacking.retain(|path| !schema.may_have_field(path));
+    }
+    Ok(lacking.first().map(|path| path.join(".")))
 }
 
 /// Decodes records that have been read already. What cannot be decoded stays as it is, with the reason.

@@ -60,6 +60,9 @@ pub(super) struct Range {
     pub(super) end: i64,
     /// Whether records were deleted before they were read.
     pub(super) is_overtaken: bool,
+    /// Whether records were left out because the conditions could not be applied to them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_undecided: bool,
 }
 
 /// Identifies a batch in a target partition.
@@ -73,7 +76,14 @@ pub(super) struct Intent {
 
 impl Range {
     pub(super) fn new(start: i64, end: i64) -> Self {
-        Self { start, next: start, round_end: start, end: end.max(start), is_overtaken: false }
+        Self {
+            start,
+            next: start,
+            round_end: start,
+            end: end.max(start),
+            is_overtaken: false,
+            has_undecided: false,
+        }
     }
 
     pub(super) fn is_done(&self) -> bool {

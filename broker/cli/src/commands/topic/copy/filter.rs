@@ -1,27 +1,50 @@
 //! Selects the records of a batch that match the filter flags of `topic copy`. With `--decode`, records that are encoded with
 //! a schema are matched as JSON, but still copied as they are stored.
 
-use alluvium_cli_records::record_output::schema_of;
-use alluvium_cli_terminal::notice::note;
+use std::{collections::BTreeSet, sync::PoisonError};
+
 use alluvium_client::{
     TopicPartition,
     failure::{Exit, Failure},
 };
 use alluvium_formats::records::{self, json::ConsumedRecord};
+use alluvium_schemas::{
+    JsonStyle,
+    filtering::{Judgement, judge_stored},
+};
 use log_store::{RecordBatch, batch::record::Record};
 
 use super::Job;
 use crate::commands::schema::codecs::Decoding;
 
+/// Fails if the source's schemas lack a field that `--where` names.
+pub(super) async fn require_fields(job: &Job<'_>) -> Result<(), Failure> {
+    let comparisons = &job.arguments.selection.field;
+    if !decodes(job) || comparisons.is_empty() {
+        return Ok(());
+    }
+    connect(job).await?.require_fields(&job.arguments.source, comparisons).await
+}
+
+fn decodes(job: &Job<'_>) -> bool {
+    (job.arguments.decode || job.arguments.selection.undecodable) && !job.matcher.is_empty()
+}
+
+async fn connect(job: &Job<'_>) -> Result<Decoding, Failure> {
+    Decoding::connect(job.context, &job.arguments.urls, JsonStyle::Plain).await
+}
+
 pub(super) struct Filter<'a> {
     job: &'a Job<'a>,
     /// Decodes records with the schema registry, to which it connects when it is first needed.
     decoding: Option<Decoding>,
+    /// The partitions with a record that the conditions could not be applied to.
+    pub(super) undecided_partitions: BTreeSet<i32>,
 }
 
 impl<'a> Filter<'a> {
     pub(super) fn new(job: &'a Job<'a>) -> Self {
-        Self { job, decoding: None }
+        Self { job, decoding: None, undecided_partitions: BTreeSet::new() }
     }
 
     /// The records that are in range and match, as they are stored.
@@ -32,59 +55,37 @@ impl<'a> Filter<'a> {
         is_in_range: &(dyn Fn(&Record<'_>) -> bool + Sync),
     ) -> Result<Vec<ConsumedRecord>, Failure> {
         let job = self.job;
-        let to_owned =
-            |record: Record<'_>| ConsumedRecord::new(&partition.topic, partition.partition, record);
-        let decodes = job.arguments.decode && !job.matcher.is_empty();
+        let index = partition.partition;
+        let undecided_partitions = &mut self.undecided_partitions;
+        let mut keeps = |offset: i64, judgement: Judgement| {
+            judgement.unwrap_or_else(|reason| {
+                undecided_partitions.insert(index);
+                job.undecided.lock().unwrap_or_else(PoisonError::into_inner).add(index, offset, reason);
+                false
+            })
+        };
 
+        let decodes = decodes(job);
         let mut kept = Vec::new();
-        let mut first_left_out = None;
         visit(partition, batch, &mut |record| {
             if !is_in_range(&record) {
                 return;
             }
-            if decodes || job.matcher.matches(&record) {
-                kept.push(to_owned(record));
-            } else if first_left_out.is_none() {
-                first_left_out = Some(to_owned(record));
+            if decodes || keeps(record.offset, judge_stored(&job.matcher, record.into(), record.headers)) {
+                kept.push(ConsumedRecord::new(&partition.topic, index, record));
             }
         })?;
-
-        if let Some(record) = &first_left_out {
-            suggest_decoding(job, record);
-        }
         if !decodes {
             return Ok(kept);
         }
 
-        self.keep_matching_as_json(partition, batch, kept).await
-    }
-
-    /// Those of the batch's `candidates` that match once they are decoded.
-    async fn keep_matching_as_json(
-        &mut self,
-        partition: &TopicPartition,
-        batch: &RecordBatch,
-        candidates: Vec<ConsumedRecord>,
-    ) -> Result<Vec<ConsumedRecord>, Failure> {
-        let job = self.job;
         let decoding = match &mut self.decoding {
             Some(decoding) => decoding,
-            none => none.insert(Decoding::connect(job.context, &job.arguments.urls).await?),
+            none => none.insert(connect(job).await?),
         };
-        decoding.prepare(&candidates).await?;
-
-        // The matcher takes the headers in their stored form, so the batch is read again.
-        let mut candidates = candidates.into_iter().peekable();
-        let mut matching = Vec::new();
-        visit(partition, batch, &mut |record| {
-            let Some(stored) = candidates.next_if(|stored| stored.offset == record.offset) else { return };
-            let (decoded, _) = decoding.decode(&stored);
-            let as_json = Record { key: decoded.key.as_deref(), value: decoded.value.as_deref(), ..record };
-            if job.matcher.matches(&as_json) {
-                matching.push(stored);
-            }
-        })?;
-        Ok(matching)
+        decoding.prepare(&kept).await?;
+        kept.retain(|record| keeps(record.offset, decoding.judge(&job.matcher, record)));
+        Ok(kept)
     }
 }
 
@@ -97,26 +98,4 @@ fn visit(
         let message = format!("records of {partition} at offset {}: {reason}", batch.base_offset());
         Failure::local(Exit::Failed, "DAMAGED_RECORDS", partition.to_string(), message)
     })
-}
-
-/// Suggests `--decode`, once, if the parts of a record that the filter examines seem to be encoded. A filter matches
-/// no encoded record, and the user might conclude that there are none.
-fn suggest_decoding(job: &Job<'_>, left_out: &ConsumedRecord) {
-    let filter = &job.arguments.filter;
-    let mut examined = left_out.clone();
-    if filter.text.is_none() && filter.key.is_none() {
-        examined.key = None;
-    }
-    if filter.text.is_none() && filter.field.is_empty() {
-        examined.value = None;
-    }
-
-    if let Some(schema) = schema_of(&examined) {
-        job.decoding_hint.call_once(|| {
-            let topic = &left_out.topic;
-            note(format!(
-                "records of '{topic}' seem to be encoded with {schema}; --decode filters them as JSON"
-            ));
-        });
-    }
 }

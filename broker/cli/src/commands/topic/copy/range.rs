@@ -6,12 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use alluvium_cli_records::selection::stop_of;
 use alluvium_cli_terminal::notice::{note, warn};
 use alluvium_client::failure::Failure;
-use alluvium_formats::{
-    offset_spec::{Bound, OffsetSpec},
-    time::{Rfc3339, UTC_ASSUMED},
-};
+use alluvium_formats::{offset_spec::Bound, time::Rfc3339};
 use alluvium_protocol::ErrorCode;
 
 use super::{
@@ -21,19 +19,6 @@ use super::{
     topics::Topics,
 };
 use crate::commands::topic::position::{Watermarks, check_reached};
-
-pub(super) fn parse(offset: Option<&str>, now_ms: i64) -> Result<OffsetSpec, Failure> {
-    let text = offset.unwrap_or("start");
-    let (spec, utc_assumed) = OffsetSpec::parse(text, now_ms).map_err(|reason| {
-        Failure::usage("--offset", format!("--offset {text}: {reason}"))
-            .hint("10, 10:20, -5, @-2h, @2026-02-14:1h or @-48h:-24h")
-    })?;
-
-    if utc_assumed {
-        note(format!("--offset {text}: {UTC_ASSUMED}"));
-    }
-    Ok(spec)
-}
 
 /// The checkpoint that this run starts from. `stored` is the last one of the earlier runs.
 pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Checkpoint, Failure> {
@@ -54,7 +39,7 @@ pub(super) async fn plan(job: &Job<'_>, stored: Option<Checkpoint>) -> Result<Ch
 /// The log start and end offsets of the partitions to copy.
 async fn watermarks(job: &Job<'_>) -> Result<Watermarks, Failure> {
     let source = &job.topics.source;
-    let chosen = &job.arguments.partitions;
+    let chosen = &job.arguments.selection.partitions;
     if let Some(missing) = chosen.iter().find(|index| **index >= source.partition_count) {
         let last = source.partition_count - 1;
         let message = format!("topic '{}' has partitions 0 to {last}, not {missing}", source.name);
@@ -66,21 +51,13 @@ async fn watermarks(job: &Job<'_>) -> Result<Watermarks, Failure> {
     job.topics.client.watermarks(&partitions).await
 }
 
-/// Timestamps may be out of order, so a range that ends at a time is read to the end of the log.
-fn end_bound(job: &Job<'_>) -> Bound {
-    match job.spec.to {
-        None | Some(Bound::Time(_)) => Bound::End,
-        Some(bound) => bound,
-    }
-}
-
 /// The checkpoint of a new copy.
 async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
     let Topics { client, source, target, .. } = &job.topics;
     let watermarks = watermarks(job).await?;
     check_reached("--offset", job.spec.from, &watermarks)?;
     let starts = client.resolve(job.spec.from, &watermarks).await?;
-    let ends = client.resolve(end_bound(job), &watermarks).await?;
+    let ends = client.resolve(stop_of(&job.spec), &watermarks).await?;
 
     let mut ranges = BTreeMap::new();
     for (partition, &(log_start, log_end)) in &watermarks {
@@ -119,7 +96,7 @@ async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
 async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Failure> {
     let Topics { client, source, target, .. } = &job.topics;
     let watermarks = watermarks(job).await?;
-    let ends = client.resolve(end_bound(job), &watermarks).await?;
+    let ends = client.resolve(stop_of(&job.spec), &watermarks).await?;
 
     // A partition that the finished copy lacks has been added since, so all its records are new. It is copied from
     // offset 0, unless `--offset` starts at an exact offset, which applies to every partition.
@@ -159,7 +136,9 @@ pub(super) fn explain(job: &Job<'_>, stored: Option<&Checkpoint>, planned: &Chec
     }
 
     let Topics { source, target, .. } = &job.topics;
-    if planned.plan.source_partitions != source.partition_count && job.arguments.partitions.is_empty() {
+    if planned.plan.source_partitions != source.partition_count
+        && job.arguments.selection.partitions.is_empty()
+    {
         note(format!("'{}' has gained partitions; to copy them, repeat the command afterwards", source.name));
     }
     if planned.plan.target_partitions != target.partition_count {

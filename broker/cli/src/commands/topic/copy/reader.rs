@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_cli_records::selection::TimeRange;
 use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     consumer::{FetchOptions, Fetched, Fetcher},
@@ -97,7 +98,7 @@ struct Head {
 pub(super) struct Reader<'a> {
     job: &'a Job<'a>,
     plan: Plan,
-    filter: Filter<'a>,
+    pub(super) filter: Filter<'a>,
     pub(super) partitions: BTreeMap<i32, PartitionReader>,
     /// How many of `partitions` have unread offsets.
     unfinished: usize,
@@ -254,12 +255,9 @@ impl<'a> Reader<'a> {
         }
 
         let unread = partition.unread.clone();
-        let plan = self.plan;
-        let is_in_range = |record: &Record<'_>| {
-            unread.contains(&record.offset)
-                && plan.from_ms.is_none_or(|from_ms| record.timestamp >= from_ms)
-                && plan.to_ms.is_none_or(|to_ms| record.timestamp < to_ms)
-        };
+        let times = TimeRange { from: self.plan.from_ms, until: self.plan.to_ms };
+        let is_in_range =
+            |record: &Record<'_>| unread.contains(&record.offset) && times.contains(record.timestamp);
         for batch in &fetched.batches {
             let codec = batch.header().codec().unwrap_or_default();
             for record in self.filter.apply(&fetched.partition, batch, &is_in_range).await? {

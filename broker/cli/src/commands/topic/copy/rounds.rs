@@ -244,6 +244,7 @@ impl<'a> Source<'a> {
             let partition = &self.reader.partitions[index];
             range.round_end = partition.position();
             range.is_overtaken |= partition.is_overtaken;
+            range.has_undecided |= self.reader.filter.undecided_partitions.contains(index);
             self.passed += (range.round_end - range.next).unsigned_abs();
         }
         self.progress.at(self.passed);

@@ -423,21 +423,22 @@ impl PartitionReader<'_> {
         let Self { index, is_binary, .. } = *self;
         let topic = Arc::clone(self.topic);
         let filter = self.filter.to_owned();
-        let step = move |kept: &mut DecodedBatch, _stored: Record<'_>, record: Record<'_>, notes| {
-            if has_text(&record, &filter) {
-                let size = RecordSize::of(&record, is_binary);
-                let record = ConsumedRecord::new(&topic, index, record);
-                kept.memory += size.memory;
-                kept.records.push_back(DecodedRecord { record, notes, size });
-            }
+        let step =
+            move |kept: &mut DecodedBatch, _stored: Record<'_>, record: Record<'_>, notes, _: &Decoder| {
+                if has_text(&record, &filter) {
+                    let size = RecordSize::of(&record, is_binary);
+                    let record = ConsumedRecord::new(&topic, index, record);
+                    kept.memory += size.memory;
+                    kept.records.push_back(DecodedRecord { record, notes, size });
+                }
 
-            // `found` is full after the same record.
-            if kept.records.len() >= records_left || kept.memory >= memory_left {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        };
+                // `found` is full after the same record.
+                if kept.records.len() >= records_left || kept.memory >= memory_left {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                }
+            };
 
         let offsets = *self.position..i64::MAX;
         let (kept, stopped_at) =

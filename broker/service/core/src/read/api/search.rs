@@ -12,11 +12,12 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::search::Undecided;
 use alluvium_formats::{
     offset_spec::Bound,
     records::{json::ConsumedRecord, matcher::Matcher},
 };
-use alluvium_schemas::Notes;
+use alluvium_schemas::{JsonStyle, Notes};
 use futures_util::future::try_join_all;
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
@@ -32,11 +33,14 @@ use crate::{
     error::ServiceError,
     memory::Share,
     partitions::Topic,
+    schemas::decoding,
 };
 
 pub const MAX_LIMIT: usize = 500;
 /// A page that has made progress ends after this time.
 const PAGE_TIME: Duration = Duration::from_millis(700);
+/// A page also ends after this many undecided records, whose memory it holds.
+const MAX_UNDECIDED: u64 = 10_000;
 const CONCURRENT_SCANS: usize = 8;
 /// How long a page waits for partitions that have no leader. This outlasts an ordinary failover.
 const LEADER_WAIT: Duration = Duration::from_millis(1200);
@@ -51,8 +55,8 @@ pub struct Search {
     pub until: Option<String>,
     pub partition: Option<i32>,
     pub matcher: Arc<Matcher>,
-    /// Whether keys and values that name a schema are matched and returned as JSON text.
-    pub decodes: bool,
+    /// If set, keys and values that name a schema are matched as JSON, and returned as JSON text in this style.
+    pub decodes: Option<JsonStyle>,
     /// Whether the records of open and aborted transactions are left out.
     pub reads_committed: bool,
     pub limit: usize,
@@ -70,6 +74,7 @@ pub struct Page {
     pub preceding: i64,
     /// The partitions that could not be read.
     pub unavailable: Vec<i32>,
+    pub undecided: Undecided,
     _memory: Share,
 }
 
@@ -82,6 +87,8 @@ pub struct Found {
     /// offset and timestamp are known.
     pub bytes: Option<usize>,
     pub transaction: Option<Outcome>,
+    /// Why the conditions cannot be applied to the record. A page counts such a record, and does not return it.
+    doubt: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -99,6 +106,10 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
         return Err(ServiceError::invalid(format!("the limit must be from 1 to {MAX_LIMIT}")));
     }
 
+    if search.decodes.is_some() {
+        decoding::require_fields(caller, topic.name(), &search.matcher).await?;
+    }
+
     let deadline = Instant::now() + LEADER_WAIT;
     let Opened { mut scans, first, preceding, mut unavailable, unpositioned } = loop {
         let opened = open(caller, topic, search).await?;
@@ -109,7 +120,7 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
     };
 
     let total = offsets_left(&scans, search);
-    let (records, memory) = merge(caller, topic, search, &mut scans).await?;
+    let (records, undecided, memory) = merge(caller, topic, search, &mut scans).await?;
 
     unavailable.extend(scans.iter().filter(|scan| scan.is_unavailable).map(|scan| scan.index));
     unavailable.extend(&unpositioned);
@@ -126,6 +137,7 @@ pub async fn search(caller: &Caller, topic: &Arc<Topic>, search: &Search) -> Res
         remaining: available.map(|scan| scan.remaining(search)).sum(),
         preceding,
         unavailable,
+        undecided,
         _memory: memory,
     })
 }
@@ -160,19 +172,24 @@ async fn merge(
     topic: &Topic,
     search: &Search,
     scans: &mut [Scan],
-) -> Result<(Vec<Found>, Share), ServiceError> {
+) -> Result<(Vec<Found>, Undecided, Share), ServiceError> {
     let total = offsets_left(scans, search);
     let started = Instant::now();
     let budget = caller.budget();
     let mut records = Vec::new();
+    let mut undecided = Undecided::default();
     let mut memory = budget.charge(0);
 
     let mut queue: BinaryHeap<_> = (0..scans.len()).filter_map(|at| Turn::of(scans, at, search)).collect();
     while records.len() < search.limit
+        && undecided.count < MAX_UNDECIDED
         && let Some(Turn { at, .. }) = queue.pop()
     {
         if let Some(found) = scans[at].found.pop_front() {
-            records.push(found);
+            match found.doubt {
+                Some(reason) => undecided.add(found.record.partition, found.record.offset, reason),
+                None => records.push(found),
+            }
             if let Some(turn) = Turn::of(scans, at, search) {
                 queue.push(turn);
             }
@@ -204,7 +221,7 @@ async fn merge(
         memory.charge(bytes);
         queue.extend(due.into_iter().filter_map(|at| Turn::of(scans, at, search)));
     }
-    Ok((records, memory))
+    Ok((records, undecided, memory))
 }
 
 struct Opened {

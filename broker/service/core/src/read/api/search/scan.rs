@@ -12,13 +12,13 @@ use std::{
 
 use alluvium_formats::records::{self, bounded, bounded::Bounded, json::ConsumedRecord};
 use alluvium_protocol::ErrorCode;
-use alluvium_schemas::{Decoder, JsonStyle, Notes};
+use alluvium_schemas::{Decoder, Notes, filtering::judge_stored};
 use bytes::Bytes;
 use log_store::{LeaderEpoch, RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
-use super::{Found, Outcome, Search};
+use super::{Found, MAX_LIMIT, Outcome, Search};
 use crate::{
     access::byte_rate::charge,
     caller::{Caller, START, only},
@@ -58,7 +58,7 @@ pub(super) struct Scan {
     pub(super) index: i32,
     unread: Range<i64>,
     last_stable: i64,
-    /// Matching records that are not on the page yet, in the order of the search.
+    /// Matching and undecided records that are not on the page yet, in the order of the search.
     pub(super) found: VecDeque<Found>,
     /// The most records that the next chunk may add to `found`.
     capacity: usize,
@@ -146,7 +146,10 @@ impl Scan {
         search: &Search,
     ) -> Result<usize, ServiceError> {
         let Err(error) = self.read_chunk(caller, topic, search).await else {
-            self.capacity = (2 * self.capacity).min(search.limit.max(2));
+            // Undecided records take up capacity, but do not fill the page.
+            let has_undecided = self.found.iter().any(|found| found.doubt.is_some());
+            let max_capacity = if has_undecided { MAX_LIMIT } else { search.limit.max(2) };
+            self.capacity = (2 * self.capacity).min(max_capacity);
             return Ok(self.found.iter().map(memory_of).sum());
         };
 
@@ -180,7 +183,7 @@ impl Scan {
         };
         let mut chunk =
             Chunk { next: offsets.start, offsets, bytes: 0, timestamp: None, has_overflowed: false };
-        let mut decoder = search.decodes.then(|| Decoder::new(JsonStyle::Plain));
+        let mut decoder = search.decodes.map(Decoder::new);
 
         // A forward chunk is a single fetch. A backward one must reach its end.
         while chunk.next < chunk.offsets.end
@@ -282,7 +285,10 @@ impl Scan {
             // A record that is too large to decompress always counts as a match.
             let found = match (record, &mut decoded) {
                 (Ok(_), Some(matches)) => matches.pop_front_if(|next| next.record.offset == offset),
-                (Ok(record), None) if !search.matcher.matches(&record) => None,
+                (Ok(whole), None) => match judge_stored(&search.matcher, whole.into(), whole.headers) {
+                    Ok(is_match) => is_match.then(|| preview(origin, Ok(whole))),
+                    Err(reason) => Some(undecided(origin, whole, reason)),
+                },
                 _ => Some(preview(origin, record)),
             };
             let Some(found) = found else { return ControlFlow::Continue(()) };
@@ -372,7 +378,8 @@ struct Origin<'a> {
     transaction: Option<Outcome>,
 }
 
-/// The first `count` records of a batch, in the order of the search, that match once they are decoded. Sorted by offset.
+/// The first `count` records of a batch, in the order of the search, that match once they are decoded, or are
+/// undecided. Sorted by offset.
 async fn decoded_matches(
     caller: &Caller,
     decoder: &mut Decoder,
@@ -387,17 +394,31 @@ async fn decoded_matches(
     let matcher = Arc::clone(&search.matcher);
     let is_backward = search.is_backward;
 
-    let step = move |matches: &mut VecDeque<Found>, stored: Record<'_>, decoded: Record<'_>, notes| {
-        if matcher.matches(&decoded) {
-            let found = preview(Origin { topic: &topic, partition, transaction }, Ok(decoded));
-            // Report the size of the record as it is stored.
-            let bytes =
-                found.bytes.map(|bytes| bytes + key_and_value_bytes(&stored) - key_and_value_bytes(&decoded));
+    let step = move |matches: &mut VecDeque<Found>,
+                     stored: Record<'_>,
+                     decoded: Record<'_>,
+                     notes: Notes,
+                     decoder: &Decoder| {
+        let origin = Origin { topic: &topic, partition, transaction };
+        let parts = [decoded.key, decoded.value];
+        let found = match decoder.judge_decoded(&matcher, stored.into(), stored.headers, parts, &notes) {
+            Ok(false) => None,
+            Ok(true) => {
+                let found = preview(origin, Ok(decoded));
+                // Report the size of the record as it is stored.
+                let bytes = found
+                    .bytes
+                    .map(|bytes| bytes + key_and_value_bytes(&stored) - key_and_value_bytes(&decoded));
+                Some(Found { notes, bytes, ..found })
+            }
+            Err(reason) => Some(undecided(origin, stored, reason)),
+        };
 
+        if let Some(found) = found {
             // A backward search keeps the last `count` matches.
             let surplus = (matches.len() + 1).saturating_sub(count);
             matches.drain(..surplus);
-            matches.push_back(Found { notes, bytes, ..found });
+            matches.push_back(found);
         }
 
         if matches.len() == count && !is_backward {
@@ -432,7 +453,8 @@ fn size_of(record: &ConsumedRecord) -> usize {
 }
 
 fn memory_of(found: &Found) -> usize {
-    size_of(&found.record) + OVERHEAD * (1 + found.record.headers.len())
+    let doubt = found.doubt.as_ref().map_or(0, String::len);
+    size_of(&found.record) + doubt + OVERHEAD * (1 + found.record.headers.len())
 }
 
 fn len_of(bytes: Option<&[u8]>) -> usize {
@@ -443,27 +465,28 @@ fn key_and_value_bytes(record: &Record<'_>) -> usize {
     len_of(record.key) + len_of(record.value)
 }
 
+/// A search result that has only a record's place.
+fn without_content(origin: Origin<'_>, offset: i64, timestamp: i64) -> Found {
+    let Origin { topic, partition, transaction } = origin;
+    let topic = Arc::clone(topic);
+    let record =
+        ConsumedRecord { topic, partition, offset, timestamp, key: None, value: None, headers: Vec::new() };
+    Found { record, notes: Notes::default(), is_truncated: true, bytes: None, transaction, doubt: None }
+}
+
+fn undecided(origin: Origin<'_>, record: Record<'_>, reason: String) -> Found {
+    Found { doubt: Some(reason), ..without_content(origin, record.offset, record.timestamp) }
+}
+
 /// Makes a search result of a record, with only the beginning of its key, value and headers.
 fn preview(origin: Origin<'_>, whole: Bounded<'_>) -> Found {
-    let Origin { topic, partition, transaction } = origin;
-    let without_content = |offset, timestamp| ConsumedRecord {
-        topic: Arc::clone(topic),
-        partition,
-        offset,
-        timestamp,
-        key: None,
-        value: None,
-        headers: Vec::new(),
-    };
     let whole = match whole {
         Ok(whole) => whole,
-        Err(oversized) => {
-            let record = without_content(oversized.offset, oversized.timestamp);
-            return Found { record, notes: Notes::default(), is_truncated: true, bytes: None, transaction };
-        }
+        Err(oversized) => return without_content(origin, oversized.offset, oversized.timestamp),
     };
 
-    let mut record = without_content(whole.offset, whole.timestamp);
+    let mut found = without_content(origin, whole.offset, whole.timestamp);
+    let record = &mut found.record;
     record.key = whole.key.map(|key| beginning(key, KEY_BYTES));
     record.value = whole.value.map(|value| beginning(value, VALUE_BYTES));
 
@@ -481,6 +504,6 @@ fn preview(origin: Origin<'_>, whole: Bounded<'_>) -> Found {
         }
     }
 
-    let is_truncated = size_of(&record) < bytes || record.headers.len() < header_count;
-    Found { record, notes: Notes::default(), is_truncated, bytes: Some(bytes), transaction }
+    let is_truncated = size_of(record) < bytes || record.headers.len() < header_count;
+    Found { is_truncated, bytes: Some(bytes), ..found }
 }
