@@ -117,7 +117,13 @@ fn an_empty_cluster_says_what_to_try() {
 #[ignore = ".ci/run interop"]
 fn searches_buttons_and_counts_fit_what_the_broker_has() {
     let broker = start(&[]);
-    for scenario in ["searchWithoutSpaces", "withoutAcls", "eventOfOnePartition", "produceToDeletedTopic"] {
+    for scenario in [
+        "searchWithoutSpaces",
+        "searchKeepsTailAndInstants",
+        "withoutAcls",
+        "eventOfOnePartition",
+        "produceToDeletedTopic",
+    ] {
         browse(scenario, &broker.http, &[]);
     }
 }

@@ -2,13 +2,21 @@
 
 import { read } from "./api.js";
 import { button, h, meter, notice, path, replace, search, span, update } from "./dom.js";
-import { and, count, plural } from "./format.js";
+import { and, count, plural, printable } from "./format.js";
 import { failure } from "./live.js";
 
 /** @import { Child, LogRecord, Page, SearchPage } from "./types.js" */
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Request The body of a search request. */
 
+/** @typedef {SearchPage["undecided"]} Undecided The records that the conditions could not be applied to. */
+
 export const PAGE_RECORDS = 50;
+const NAMED_RECORDS = 3;
+/** @type {Undecided} */
+export const NONE_UNDECIDED = { count: 0, records: [] };
+
+/** @param {Undecided} earlier @param {Undecided} later @returns {Undecided} */
+export const withUndecided = (earlier, later) => ({ count: earlier.count + later.count, records: [...earlier.records, ...later.records].slice(0, NAMED_RECORDS) });
 
 /**
  * Searches until `limit` records are found or none is left, and yields the result so far after each request.
@@ -23,7 +31,7 @@ export async function* scan(topic, request, limit, signal) {
     /** @type {SearchPage} */
     const page = await read(path`topics/${topic}/search`, { method: "POST", body, signal });
     all = all
-      ? { ...all, records: [...all.records, ...page.records], next: page.next, scanned: all.scanned + page.scanned, remaining: page.remaining, unavailable: [...new Set([...all.unavailable, ...page.unavailable])] }
+      ? { ...all, records: [...all.records, ...page.records], next: page.next, scanned: all.scanned + page.scanned, remaining: page.remaining, undecided: withUndecided(all.undecided, page.undecided), unavailable: [...new Set([...all.unavailable, ...page.unavailable])] }
       : page;
     yield all;
   } while (all.remaining > 0 && all.records.length < limit);
@@ -34,6 +42,12 @@ export const unavailableNotice = (partitions) =>
   partitions.length > 0 && notice("bad",
     h("strong", {}, partitions.length > 5 ? `${count(partitions.length)} partitions are unavailable.` : `${partitions.length > 1 ? "Partitions" : "Partition"} ${and(partitions)} could not be read.`),
     " Records from there are missing below. Start from the first page to try again.");
+
+/** @param {Undecided} undecided */
+export const undecidedNotice = (undecided) =>
+  undecided.count > 0 && notice("warn",
+    h("strong", {}, `Incomplete: the search could not be applied to ${plural(undecided.count, "record")}.`),
+    undecided.records.slice(0, NAMED_RECORDS).map(({ partition, offset, reason }) => ` Partition ${partition}, offset ${offset}: ${printable(reason)}.`));
 
 /**
  * One page of a search, with links to the pages before and after it. The URL's `cursor` is where the page begins, and
@@ -56,7 +70,7 @@ export function pager(page, { topic, request, isSearch, rows, none }) {
   const shown = () => (back ? result?.records.toReversed() : result?.records) ?? [];
 
   function draw() {
-    const [records, { scanned = 0, remaining = 0, preceding = 0, unavailable = [] } = {}] = [shown(), result];
+    const [records, { scanned = 0, remaining = 0, preceding = 0, unavailable = [], undecided = NONE_UNDECIDED } = {}] = [shown(), result];
     /** @param {string} text @param {number} left @param {Record<string, string | undefined>} changes */
     const step = (text, left, changes) =>
       left > 0 ? h("a", { class: "button", href: `${location.hash.split("?")[0]}${search({ ...query, ...changes })}` }, text) : button(text, () => {}, { disabled: true });
@@ -69,8 +83,8 @@ export function pager(page, { topic, request, isSearch, rows, none }) {
       isRunning ? button("Cancel", () => run.abort()) : span("buttons",
         step(earlier, back ? remaining : preceding, { cursor: back ? result?.next : result?.first, back: "1" }),
         step(later, back ? preceding : remaining, { cursor: back ? result?.first : result?.next })));
-    const body = records.length ? rows(records) : !isRunning && !isCancelled && !unavailable.length && none;
-    update(element, [unavailableNotice(unavailable), h("div", { class: "card", "data-key": "records", "aria-busy": String(isRunning) }, bar, body)]);
+    const body = records.length ? rows(records) : !isRunning && !isCancelled && !unavailable.length && !undecided.count && none;
+    update(element, [unavailableNotice(unavailable), undecidedNotice(undecided), h("div", { class: "card", "data-key": "records", "aria-busy": String(isRunning) }, bar, body)]);
   }
 
   async function load() {
@@ -90,5 +104,5 @@ export function pager(page, { topic, request, isSearch, rows, none }) {
   }
 
   void load();
-  return { element, load, draw, shown, unavailable: () => result?.unavailable ?? [] };
+  return { element, load, draw, shown, unavailable: () => result?.unavailable ?? [], undecided: () => result?.undecided ?? NONE_UNDECIDED };
 }

@@ -23,15 +23,15 @@ export const decodingBadge = ({ key_error, value_error }) =>
 /** Whether the key or the value is JSON text that the broker decoded, and not what is stored. @param {LogRecord} record */
 export const isDecoded = (record) => record.key_schema_id !== undefined || record.value_schema_id !== undefined;
 
-/** @param {LogRecord} record @param {boolean} decode @returns {Promise<LogRecord>} */
-async function readAgain({ topic, partition, offset, bytes, transaction }, decode) {
-  const [found] = /** @type {Records} */ (await read(`${path`topics/${topic}/records`}${search({ partition, offset, limit: 1, decode, isolation: "read_uncommitted" })}`)).records;
+/** @param {LogRecord} record @param {boolean} decode @param {boolean} [typed] @returns {Promise<LogRecord>} */
+async function readAgain({ topic, partition, offset, bytes, transaction }, decode, typed) {
+  const [found] = /** @type {Records} */ (await read(`${path`topics/${topic}/records`}${search({ partition, offset, limit: 1, decode, typed, isolation: "read_uncommitted" })}`)).records;
   if (found?.offset !== offset) throw new ApiError(`the record at offset ${offset} has been deleted`, 404);
   return { bytes, transaction, ...found, truncated: false };
 }
 
-/** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record */
-export const whole = async (record) => (record.truncated ? readAgain(record, true) : record);
+/** Reads the rest of a record of which a search returned only the beginning. @param {LogRecord} record @param {boolean} [typed] */
+export const whole = async (record, typed) => (record.truncated ? readAgain(record, true, typed) : record);
 
 /** The whole record with the bytes that are stored. @param {LogRecord} record */
 export const stored = async (record) => (record.truncated || isDecoded(record) ? readAgain(record, false) : record);

@@ -5,9 +5,10 @@ import { preview } from "./bytes.js";
 import { checkbox, options, valuesOf } from "./dialog.js";
 import { badge, button, empty, h, notice, path, search, span } from "./dom.js";
 import { exportRecords } from "./export.js";
-import { count, dateTime, NONE, position, POSITION_HELP, size } from "./format.js";
-import { live } from "./live.js";
-import { PAGE_RECORDS, pager, unavailableNotice } from "./pager.js";
+import { count, dateTime, NONE, POSITION_HELP, size } from "./format.js";
+import { understand } from "./grammar.js";
+import { live, messageOf } from "./live.js";
+import { NONE_UNDECIDED, PAGE_RECORDS, pager, unavailableNotice, undecidedNotice, withUndecided } from "./pager.js";
 import { produce } from "./produce.js";
 import { decodingBadge, findRecord, showRecord, transactionBadge } from "./record.js";
 import { go, remember } from "./route.js";
@@ -17,27 +18,30 @@ import { table } from "./table.js";
 /** @import { Column } from "./table.js" */
 /** @import { LogRecord, Page, SearchPage, View } from "./types.js" */
 
-const MODES = { "": "Anywhere", field: "JSON field", key: "Key", header: "Header" };
+const MODES = { "": "Anywhere", field: "JSON field", key: "Key", header: "Header", undecodable: "Not decodable" };
 /** @type {Record<string, string>} */
-const EXAMPLES = { "": "Any text, or customer.id = 7", field: "customer.id = 7", key: "The whole key", header: "name, or name=value" };
+const EXAMPLES = { "": "Any text, or customer.id = 7", field: "customer.id = 7", key: "The whole key", header: "name, or name=value", undecodable: "Any text, or nothing" };
 const LIVE_RECORDS = 2 * PAGE_RECORDS;
 
 /** @param {LogRecord} record */
 export const recordKey = ({ partition, offset }) => `${partition}:${offset}`;
 
-/** A comparison with spaces around its operator is hardly meant as text, but `user=ann` may be. @param {string} filter */
+/** A comparison with spaces around its operator is hardly meant as text, but `user=ann` may be text or a header. @param {string} filter */
 function conditionOf(filter) {
-  if (/^[\p{L}\d_$.[\]-]+ (=|==|!=|<|<=|>|>=) \S/u.test(filter)) return "field";
+  if (/^[\p{L}\d_$.[\]-]+ [=!<>]*[=<>] \S/u.test(filter)) return "field";
   return /.[=<>]./.test(filter) ? "text_or_field" : "text";
 }
 
 /** @param {Record<string, string>} query @returns {Request} */
-function requestOf({ filter, in: mode, case: matchesCase, partition, offset, uncommitted }) {
-  const condition = mode && Object.hasOwn(MODES, mode) ? mode : conditionOf(filter ?? "");
+function requestOf({ filter, in: mode, case: matchesCase, invert, partition, offset, uncommitted }) {
+  const undecodable = mode === "undecodable";
+  const condition = mode && !undecodable && Object.hasOwn(MODES, mode) ? mode : conditionOf(filter ?? "");
   return {
-    ...(filter && { [condition]: filter, match_case: Boolean(matchesCase) }),
+    ...(filter && { [condition]: filter, match_case: Boolean(matchesCase), ignore_case: !matchesCase }),
+    ...(undecodable && { undecodable }),
+    ...(invert && (filter || undecodable) ? { invert: true } : {}),
     partition: partition ? Number(partition) : null,
-    ...(offset && { from: position(offset), forward: true }),
+    ...(offset && { from: offset, forward: true }),
     ...(uncommitted && { isolation: "read_uncommitted" }),
   };
 }
@@ -75,6 +79,7 @@ function tail(page, request) {
   /** @type {Map<string, string>} The end offset that each partition was read to. */
   const ends = new Map();
   let [arrived, isPaused, isBehind, unavailable] = [0, false, false, /** @type {number[]} */ ([])];
+  let undecided = NONE_UNDECIDED;
   /** @param {AbortSignal} signal */
   async function load(signal) {
     if (isPaused) return;
@@ -85,6 +90,7 @@ function tail(page, request) {
     for (const pair of found.first.split(",").filter((it) => /\d$/.test(it))) ends.set(pair.split(":")[0], pair);
     // Older rows would hide the gap between themselves and the new ones.
     [records, unavailable] = [[...found.records, ...(isBehind ? [] : records)].slice(0, LIVE_RECORDS), found.unavailable];
+    undecided = withUndecided(undecided, found.undecided);
   }
   const toggle = () => {
     isPaused = !isPaused;
@@ -92,6 +98,7 @@ function tail(page, request) {
   };
   const view = live(page.signal, load, () => [
     unavailableNotice(unavailable),
+    undecidedNotice(undecided),
     h("div", { class: "card", "data-key": "records" },
       h("header", { class: "pager" },
         span("inline", h("span", { role: "status" }, isPaused ? badge("plain", "Paused") : badge("good", "Live")), `${count(arrived)} new in the topic`,
@@ -99,26 +106,35 @@ function tail(page, request) {
         button(isPaused ? "Resume" : "Pause", toggle)),
       records.length ? rows(page, records) : empty("Waiting for records")),
   ]);
-  return { element: view.element, shown: () => records, unavailable: () => unavailable };
+  return { element: view.element, shown: () => records, unavailable: () => unavailable, undecided: () => undecided };
 }
 
 /** @param {Page} page */
 function searchForm({ name, query }) {
   /** @type {(more?: Record<string, string>) => void} */
   const apply = (more) => go(`${path`topics/${name}/records`}${search({ ...valuesOf(element), ...more })}`);
-  /** @param {Event} event */
-  const submit = (event) => {
+  /** The URL gets an instant for a time, so that it means the same in every zone. A position ends the live tail. @param {Event} event */
+  const submit = async (event) => {
     event.preventDefault();
-    apply();
+    if (!from.value.trim()) return apply({ offset: "", live: query.live ?? "" });
+    try {
+      apply({ offset: (await understand("position", from.value)).value });
+    } catch (error) {
+      from.setCustomValidity(messageOf(error));
+      from.reportValidity();
+    }
   };
+  const clearError = (/** @type {{ target: HTMLInputElement }} */ { target }) => target.setCustomValidity("");
+  const from = h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "Offset or time", title: POSITION_HELP, input: clearError });
   const input = h("input", { type: "search", name: "filter", id: "search", class: "grow", "aria-label": "Search", value: query.filter, placeholder: EXAMPLES[query.in ?? ""] });
   const change = (/** @type {{ target: HTMLSelectElement }} */ { target }) => (input.placeholder = EXAMPLES[target.value]);
   const element = h("form", { class: "toolbar", role: "search", autocomplete: "off", submit },
     input,
     h("select", { name: "in", "aria-label": "Search in", change }, options(MODES, query.in)),
-    h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "Offset or time", title: POSITION_HELP }),
+    from,
     h("input", { name: "partition", id: "partition", class: "narrow", type: "number", min: 0, "aria-label": "Partition", value: query.partition, placeholder: "Partition" }),
-    checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case) }),
+    checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case), title: "Keys always match case" }),
+    checkbox("Invert", { name: "invert", value: "1", checked: Boolean(query.invert), title: "Show the records that do not match" }),
     checkbox("Uncommitted", { name: "uncommitted", value: "1", checked: Boolean(query.uncommitted), title: "Also show the records of open and aborted transactions" }),
     h("button", { id: "find" }, "Search"),
     button("Live tail", () => apply({ live: query.live ? "" : "1", offset: "" }), { id: "live", "aria-pressed": String(Boolean(query.live)) }));
@@ -129,10 +145,11 @@ function searchForm({ name, query }) {
 export function recordsView(page) {
   const { name, query, signal } = page;
   const request = requestOf(query);
-  const none = query.filter
+  const isSearch = Boolean(query.filter) || query.in === "undecodable";
+  const none = isSearch
     ? empty("No matching records", query.offset || query.cursor ? "The search covered only the records from this position on." : "Check the spelling, or search anywhere in the record.")
     : empty(query.offset || query.cursor ? "No records from this position on" : "No records yet", "Choose Produce, or run", h("code", {}, `alluvium produce ${name} hello`));
-  const pages = query.live ? undefined : pager(page, { topic: name, request, isSearch: Boolean(query.filter), rows: (records) => rows(page, records), none });
+  const pages = query.live ? undefined : pager(page, { topic: name, request, isSearch, rows: (records) => rows(page, records), none });
   const view = pages ?? tail(page, request);
   addEventListener("produced", () => pages?.load(), { signal });
   const [, partition, offset] = /^(\d+):(\d+)$/.exec(query.record ?? "") ?? [];
@@ -140,6 +157,6 @@ export function recordsView(page) {
   const asField = "field" in request && !query.in && notice("plain", "Searching by JSON field.");
   return {
     content: [searchForm(page), asField, view.element],
-    actions: [button("Export", () => exportRecords(name, request, { records: view.shown(), unavailable: view.unavailable() })), button("Produce", () => produce(name), { class: "primary" })],
+    actions: [button("Export", () => exportRecords(name, request, { records: view.shown(), unavailable: view.unavailable(), undecided: view.undecided() })), button("Produce", () => produce(name), { class: "primary" })],
   };
 }

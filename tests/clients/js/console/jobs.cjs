@@ -49,6 +49,22 @@ exports.searchWithoutSpaces = async ({ open, sees, type, api }) => {
   await sees(/^2 results in 3 of 3 records/);
 };
 
+exports.searchKeepsTailAndInstants = async ({ page, open, sees, type, press, api }) => {
+  await api("topics/traced/records", { records: [{ value: "first", headers: { trace: "ab12" } }, { value: "second" }] });
+  await open("topics/traced/records");
+  await press("Live tail");
+  await page.getByRole("status").getByText("Live").waitFor();
+  await type("Search", "trace=ab12\n");
+  await page.waitForURL(/filter=.*live=1/);
+  await page.getByRole("cell").getByText("second").waitFor({ state: "detached" });
+  await page.getByRole("cell").getByText("first").waitFor();
+
+  await type("From", "2020-01-05 08:00\n");
+  await sees(/^1 result in 2 of 2 records/);
+  const instant = await page.evaluate(() => new Date("2020-01-05T08:00").toISOString());
+  assert.ok(decodeURIComponent(page.url()).includes(`offset=@${instant}`), page.url());
+};
+
 exports.withoutAcls = async ({ page, open, sees, api }) => {
   await api("users", { name: "ann", password: "secret" });
   for (const [where, text] of [["security/acls", "ACLs are not enabled"], ["security/users", "Change password"]]) {
