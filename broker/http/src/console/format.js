@@ -1,4 +1,4 @@
-// Formats numbers, sizes, times and users' text, and parses what users type.
+// Formats numbers, sizes, times and users' text.
 
 /** @typedef {number | null | undefined} Figure */
 
@@ -105,80 +105,6 @@ export function settingValue(name, value) {
   }
   const power = [4, 3, 2, 1].find((it) => number % 1024 ** it === 0);
   return power ? `${count(number / 1024 ** power)} ${"KMGT"[power - 1]}iB` : plural(number, "byte");
-}
-
-/** @type {[RegExp, number][]} */
-const DURATIONS = [[/^ms$/, 1], [/^s(ec(ond)?s?)?$/, 1e3], [/^m(in(ute)?s?)?$/, 6e4], [/^h(ours?)?$/, 36e5], [/^d(ays?)?$/, 864e5], [/^w(eeks?)?$/, 6048e5]];
-/** @type {[RegExp, number][]} */
-const SIZES = [
-  [/^b(ytes?)?$/, 1],
-  ...["k", "m", "g", "t"].flatMap((it, at) => /** @type {[RegExp, number][]} */ ([[RegExp(`^${it}b$`), 1000 ** (at + 1)], [RegExp(`^${it}ib$`), 1024 ** (at + 1)]])),
-];
-
-/** Many tools write months as `M`, so that is not read as minutes. @param {[RegExp, number][]} units @param {string} unit */
-const factorOf = (units, unit) => (unit === "M" ? undefined : units.find(([pattern]) => pattern.test(unit.toLowerCase()))?.[1]);
-
-/** The value with which a setting sets no limit, if it is a limit. @param {string} name */
-function noLimit(name) {
-  if (/^(log\.)?(local\.)?retention\.(ms|bytes)$/.test(name)) return "-1";
-  return NO_LIMIT.get(name) ?? (/\.(ms|bytes|messages)$|_rate$|_percentage$/.test(name) ? MAX_LONG : undefined);
-}
-
-/** Converts `7d` or `2 GiB` to the setting's own unit. Other text is left for the broker to check. @param {string} name @param {string} typed */
-export function parseSetting(name, typed) {
-  const text = typed.trim();
-  if (/^(unlimited|forever)$/i.test(text)) return noLimit(name) ?? text;
-
-  const units = name.endsWith(".ms") ? DURATIONS : /\.bytes$|_byte_rate$/.test(name) ? SIZES : [];
-  const [, number, unit = ""] = /^([1-9]\d{0,2}(?:,\d{3})+|\d+(?:\.\d+)?) *([a-z]+)$/i.exec(text) ?? [];
-  const factor = factorOf(units, unit);
-  return factor ? String(Math.round(Number(number.replaceAll(",", "")) * factor)) : text;
-}
-
-/** Converts `30m` or `1 hour 30 minutes` to milliseconds. Every number needs a unit. @param {string} typed */
-export function parseDuration(typed) {
-  const part = /(\d+(?:\.\d+)?) *([a-z]+) */gi;
-  const text = typed.trim();
-  const ms = Math.round(sum([...text.matchAll(part)], ([, number, unit]) => Number(number) * (factorOf(DURATIONS, unit) ?? NaN)));
-  if (text.replace(part, "") || !Number.isSafeInteger(ms) || ms < 1) throw new Error(`'${text}' is not a duration such as 30m or 1h30m.`);
-  return ms;
-}
-
-/** The same local time so many months ago, on the last day of that month if it is too short. @param {number} months */
-function monthsAgo(months) {
-  const time = new Date();
-  const day = time.getDate();
-  time.setMonth(time.getMonth() - months, 1);
-  const lastDay = new Date(time.getFullYear(), time.getMonth() + 1, 0).getDate();
-  time.setDate(Math.min(day, lastDay));
-  return time;
-}
-
-/** Converts `15m ago` or `3 months ago` to the API's syntax. @param {string} text */
-function relativeTime(text) {
-  const [, number, unit = ""] = /^(\d+) *([a-z]+) +ago$/i.exec(text) ?? [];
-  const factor = factorOf(DURATIONS, unit);
-  if (factor) return `@-${Number(number) * factor}ms`;
-
-  const months = factorOf([[/^months?$/, 1], [/^years?$/, 12]], unit);
-  const time = months && monthsAgo(Number(number) * months).toJSON();
-  return time ? `@${time}` : undefined;
-}
-
-/** Converts a date with an optional local time to the API's syntax. @param {string} text */
-function localTime(text) {
-  const [, date, time] = /^@?(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text) ?? [];
-  // JavaScript reads February 30 as a day in March.
-  const exists = date && new Date(date).toJSON()?.startsWith(date);
-  const instant = exists && new Date(`${date}T${time ?? "00:00"}`).toJSON();
-  return instant ? `@${instant}` : undefined;
-}
-
-/** Converts a position in a log to the API's syntax. A time without a zone is local, like the times shown. Other text is left for the broker to check. @param {string} typed */
-export function position(typed) {
-  const text = typed.trim();
-  if (/^\d{1,3}(,\d{3})+$/.test(text)) return text.replaceAll(",", "");
-  return localTime(text) ?? relativeTime(text) ?? text;
 }
 
 export const POSITION_HELP = "start, end, an offset, a local time such as 2026-02-14 08:00, or 15m ago";
