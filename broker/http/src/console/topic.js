@@ -47,7 +47,7 @@ function trim(name) {
     const offsets = Object.fromEntries(String(before).split(",").map((pair) => pair.split(":").map(Number)));
     const { notices: losses, isRefused } = await previewLosses(records ? [{ trim: { topic: name, before: offsets } }] : []);
     return {
-      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}.`), losses] : notice("plain", "No record is that old."),
+      content: records ? [notice("warn", `This deletes ${plural(records, "record")} from ${name}. They are those before ${position.text}.`), losses] : notice("plain", `No record is before ${position.text}.`),
       action: records && !isRefused ? `Delete ${plural(records, "record")}` : undefined,
       run: async () => `${plural(/** @type {Api["Trimmed"]} */ (await send("POST", to, { before, topic_id })).records, "record")} deleted from ${name}.`,
     };

@@ -133,6 +133,11 @@ exports.bucket = async ({ page, open, sees, press, type, inspect, api }, directo
   await page.getByRole("cell").getByText("newer").waitFor();
   await open("brokers");
 
+  await api("tier/pause", {});
+  await sees(/^Paused$/);
+  await sees("Uploads are paused until");
+  for (let task = {}; !task.done; ) task = await api("tier/resume", { id: task.id });
+  await sees("Uploading");
   require("node:fs").renameSync(directory, `${directory}.away`);
   await api("topics/events/records", { records: [{ value: "late" }] });
   await sees(/^Failing$/);
@@ -149,6 +154,10 @@ exports.bucket = async ({ page, open, sees, press, type, inspect, api }, directo
   assert.equal(await page.getByRole("dialog").getByRole("button", { name: "Delete topic" }).count(), 0);
   await open("topics/events/partitions");
   await press("Trim");
+  for (const time of ["8:00", "08:00"]) {
+    await type("Delete records before", `2020-01-05 ${time}\n`);
+    await sees("No record is before 2020-01-05 08:00:00 Europe/Berlin (UTC+01:00).");
+  }
   await type("Delete records before", "end\n");
   await sees("The deletion is refused");
   assert.equal(await page.getByRole("button", { name: /^Delete \d/ }).count(), 0);
