@@ -4,6 +4,7 @@ import { ApiError, read, send } from "./api.js";
 import { toArray, toText } from "./bytes.js";
 import { ask, choice, field, row, textField } from "./dialog.js";
 import { button, h, path, search } from "./dom.js";
+import { understand } from "./grammar.js";
 import { messageOf } from "./live.js";
 import { typeName } from "./schemas.js";
 
@@ -128,7 +129,8 @@ export function produce(topic, original, stored) {
     /** @type {Record<string, string>} */
     const it = { ...values, keyFormat: chosenForKey, format: chosenForValue };
     if (it.format === "tombstone" && it.value) throw new Error("A tombstone has no value. Clear the value, or choose another format.");
-    const extra = [["alluvium-delay", it.delay.trim()], ["alluvium-priority", it.priority]].filter(([, text]) => text);
+    const delayMs = it.delay.trim() && String((await understand("duration", it.delay)).value);
+    const extra = [["alluvium-delay", delayMs], ["alluvium-priority", it.priority]].filter(([, text]) => text);
     const messageName = schemas.isProtobuf() ? it.message.trim() : "";
     /**
      * An unchanged copy gets the stored bytes, because encoding its JSON again may give others.
