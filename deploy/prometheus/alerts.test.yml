@@ -618,6 +618,29 @@ tests:
               runbook: manual/operate/runbooks.md#alluviumproduceslow
   - interval: 1m
     input_series:
+      - {series: 'alluvium_consumer_group_expiry_seconds{instance="a",group="stopped"}', values: '7200-60x10'}
+      - {series: 'alluvium_consumer_group_retention_used_percent{instance="a",group="stopped"}', values: '91x10'}
+      - {series: 'alluvium_consumer_group_expiry_seconds{instance="a",group="brief"}', values: '590x10'}
+      - {series: 'alluvium_consumer_group_retention_used_percent{instance="a",group="brief"}', values: '1x10'}
+      - {series: 'alluvium_consumer_group_lost_records{instance="a",group="late"}', values: '0x4 1000x5'}
+      - {series: 'alluvium_consumer_group_lost_records{instance="a",group="brief"}', values: '0x10'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: AlluviumUnreadRecordsExpire
+        exp_alerts:
+          - exp_labels: {group: "stopped", severity: "ticket"}
+            exp_annotations:
+              summary: "records that group stopped has not read expire in 1h 55m 0s"
+              runbook: manual/operate/runbooks.md#alluviumunreadrecordsexpire
+      - eval_time: 6m
+        alertname: AlluviumGroupLostRecords
+        exp_alerts:
+          - exp_labels: {group: "late", severity: "ticket"}
+            exp_annotations:
+              summary: "1000 records were deleted before group late read them"
+              runbook: manual/operate/runbooks.md#alluviumgrouplostrecords
+  - interval: 1m
+    input_series:
       - {series: 'alluvium_consumer_group_lag_seconds{instance="a",group="dead"}', values: '21660+60x40'}
       - {series: 'alluvium_consumer_group_lag_seconds{instance="a",group="hourly"}', values: '0+60x40'}
       - {series: 'alluvium_tier_checkpoint_blocked{cluster="held",instance="a"}', values: '1x40'}

@@ -215,6 +215,22 @@ groups:
         annotations:
           summary: "group {{ $labels.group }} has left a record unread for {{ $value | humanizeDuration }}"
           runbook: manual/operate/runbooks.md#alluviumgroupstalled
+      - alert: AlluviumUnreadRecordsExpire
+        expr: |
+          min by (job, cluster, namespace, service, group) (
+            alluvium_consumer_group_expiry_seconds and alluvium_consumer_group_retention_used_percent >= 75
+          )
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: "records that group {{ $labels.group }} has not read expire in {{ $value | humanizeDuration }}"
+          runbook: manual/operate/runbooks.md#alluviumunreadrecordsexpire
+      - alert: AlluviumGroupLostRecords
+        expr: max by (job, cluster, namespace, service, group) (alluvium_consumer_group_lost_records) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} records were deleted before group {{ $labels.group }} read them"
+          runbook: manual/operate/runbooks.md#alluviumgrouplostrecords
       - alert: AlluviumQueueDrops
         expr: |
           # A series begins with its first drop, which increase() does not see.

@@ -35,10 +35,10 @@ TOTAL                   6    4
 ";
     assert_eq!(table, expected);
     let json = document(&run_ok("group lag -O json", ""));
-    assert_eq!(json["total"], serde_json::json!({"partitions": 6, "lag": 4}));
+    assert_eq!(json["total"], serde_json::json!({"partitions": 6, "lag": 4, "lost": 0}));
     assert_eq!(
         json["data"][1],
-        serde_json::json!({"group": "behind", "state": "Empty", "partitions": 4, "lag": 4})
+        serde_json::json!({"group": "behind", "state": "Empty", "partitions": 4, "lag": 4, "lost": 0})
     );
     assert_eq!(run_ok("group lag -O csv", "").stdout.lines().count(), 3, "no total row in CSV");
 

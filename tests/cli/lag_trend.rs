@@ -1,14 +1,6 @@
-//! The rule for the trend of a lag, on simulated consumers. The CLI and the console must agree on it.
+//! The rule for the trend of a lag, on simulated consumers.
 
-#[path = "../../broker/cli/src/commands/group/trend/direction.rs"]
-mod direction;
-
-use std::process::Command;
-
-use serde_json::{Value, json};
-
-use self::direction::Direction;
-use crate::support::toolchain;
+use alluvium_api::lag::{Direction, Step, Trend};
 
 const STEP_MS: i64 = 2000;
 const CONSUMED: f64 = 100.0;
@@ -33,7 +25,8 @@ fn with_first_commit(at: usize) -> Vec<Option<f64>> {
 }
 
 fn direction(period: &[Option<f64>]) -> Direction {
-    Direction::of(period, CONSUMED, STEP_MS)
+    let steps: Vec<_> = period.iter().map(|lag| lag.map(|lag| Step { lag, consumed: CONSUMED })).collect();
+    Trend::of(&steps, STEP_MS).direction
 }
 
 #[test]
@@ -65,28 +58,13 @@ fn commits_neither_hide_a_trend_nor_make_one() {
 }
 
 #[test]
-#[ignore = ".ci/run interop"]
-fn the_console_finds_the_same_trends() {
-    let mut all: Vec<_> = (0..15).map(with_first_commit).collect();
-    all.extend([Vec::new(), vec![None; 15], vec![Some(50.0); 15]]);
-    for produced in [0.0, 30.0, 90.0, 100.0, 150.0] {
-        for commit_seconds in [1, 5, 20] {
-            all.extend(periods(produced, commit_seconds));
-        }
-    }
+fn the_lag_before_a_seek_makes_no_trend() {
+    let rising = periods(150.0, 5).remove(0);
+    assert!(matches!(direction(&rising), Direction::Changing(growth) if growth > 0.0));
 
-    let mut cases = Vec::new();
-    for period in all {
-        let expected = match direction(&period) {
-            Direction::Changing(growth) => json!(growth),
-            other => json!(format!("{other:?}").to_lowercase()),
-        };
-        cases.push(json!({"period": period, "consumed": CONSUMED, "stepMs": STEP_MS, "expected": expected}));
+    for at in 9..15 {
+        let mut period = rising.clone();
+        period[at] = None;
+        assert_eq!(direction(&period), Direction::Unmeasured, "a seek at step {at}");
     }
-
-    let mut node = Command::new("node");
-    node.arg(toolchain::sources().join("js/console/trend.mjs"));
-    node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/http/src/console/trend.js"));
-    let printed = toolchain::run(&mut node, &Value::Array(cases).to_string());
-    assert!(printed.success, "{}", printed.stderr);
 }

@@ -18,6 +18,7 @@ mod history;
 mod inputs;
 mod jobs;
 mod json;
+mod lag;
 mod lag_trend;
 mod mistakes;
 mod new_partitions;

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::lag::Status;
+
 /// Series of equal length. Value `n` is the average over the `step_ms` from `start_ms + n * step_ms`, and is null if
 /// nothing was measured.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,6 +48,10 @@ pub struct GroupSeries {
     pub behind_ms: Vec<Option<i64>>,
     /// Records committed per second.
     pub consumed: Vec<Option<f32>>,
+    /// `catching_up` or `falling_behind`, by the last 30 seconds; null if the lag has no clear direction.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub trend: Option<Status>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ pub mod forwarding;
 pub mod groups;
 pub mod history;
 pub mod jobs;
+pub mod lag;
 pub mod lists;
 pub mod mirrors;
 pub mod named_queues;

@@ -45,7 +45,7 @@ const FILES: &[File] = files! {
         "live.js" "losses.js" "main.js" "mirror-actions.js" "mirror-cutover.js" "mirrors.js" "outlook.js" "overview.js" "pager.js" "palette.js" "pause.js"
         "produce.js" "queue-actions.js" "queue.js" "queues.js" "record.js" "records.js" "route.js" "schema-actions.js"
         "schemas.js" "security.js" "seek.js" "session.js" "settings.js" "sign-on.js" "subject.js" "table.js" "tier.js"
-        "topic.js" "topics.js" "transactions.js" "trend.js" "undelete.js";
+        "topic.js" "topics.js" "transactions.js" "undelete.js";
 };
 
 /// The file that a request asks for, if it asks for one.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use alluvium_api::{UnknownFields, groups::QueueCounts, pauses::PauseEntry};
+use alluvium_api::{UnknownFields, groups::QueueCounts, lag::GroupLag, pauses::PauseEntry};
 use alluvium_protocol::Str;
 use alluvium_service::{
     caller::Caller,
@@ -12,6 +12,7 @@ use alluvium_service::{
             pauses,
             routed::{self, Commits, GroupSummary},
         },
+        monitoring::lag,
         queues::{self, Counted, dead_letter_topic},
         read::Positions,
     },
@@ -26,6 +27,7 @@ routes! {
     get "/v1/groups" => list_groups,
     get "/v1/groups/{group}" => describe_group,
     delete "/v1/groups/{group}" => delete_group,
+    get "/v1/groups/{group}/lag" => describe_lag,
 }
 
 #[derive(Serialize)]
@@ -100,7 +102,11 @@ pub(super) struct Standing {
 #[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}",
     responses((status = 200, body = Group), (status = "default", body = crate::Failure))))]
 pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Reply<Group> {
-    let GroupSummary { kind, state, members } = routed::describe(&user, &group).await?;
+    let summary = routed::describe(&user, &group).await?;
+    let is_queue = summary.kind == Some(Kind::Share);
+    let lags = if is_queue { Vec::new() } else { lag::of_described(&user, &group, &summary).await? };
+
+    let GroupSummary { kind, state, members } = summary;
     let members = members.into_iter().map(|member| {
         let assignment =
             member.assignment.into_iter().map(|(topic, partitions)| (topic.to_string(), partitions));
@@ -121,23 +127,31 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
         ..Group::default()
     };
 
-    if kind == Some(Kind::Share) {
+    if is_queue {
         add_queue_details(&user, &group, &mut described).await?;
         return Ok(Json(described));
     }
 
-    for progress in routed::lag(&user, &group).await? {
+    for progress in lags {
+        let Some(offset) = progress.committed else { continue };
         described.partitions.push(Standing {
             // Whether one of the pauses covers the partition.
             paused: pauses.names(&progress.topic, progress.partition),
             topic: progress.topic,
             partition: progress.partition,
-            offset: progress.committed,
+            offset,
             lag: progress.lag,
             counts: None,
         });
     }
     Ok(Json(described))
+}
+
+/// Show a consumer group's lag, the records that it has lost, and whether it is catching up
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/lag",
+    responses((status = 200, body = GroupLag), (status = "default", body = crate::Failure))))]
+async fn describe_lag(user: User, Path(group): Path<String>) -> Reply<GroupLag> {
+    Ok(Json(lag::of_group(&user, &group).await?))
 }
 
 /// Delete a group that has no members, with its offsets

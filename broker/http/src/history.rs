@@ -2,8 +2,11 @@
 
 use std::cmp::Reverse;
 
-use alluvium_api::history::{
-    Change, ChangedSetting, Event, EventKind, Events, GroupSeries, History, TopicSeries, TrafficSeries,
+use alluvium_api::{
+    history::{
+        Change, ChangedSetting, Event, EventKind, Events, GroupSeries, History, TopicSeries, TrafficSeries,
+    },
+    lag::Status,
 };
 use alluvium_formats::time::parse_duration;
 use alluvium_service::{
@@ -58,8 +61,9 @@ async fn history(user: User, Query(query): Query<HistoryParams>) -> Reply<Histor
         .topics
         .iter()
         .map(|(name, series)| TopicSeries { name: name.to_string(), traffic: traffic_series(series) });
-    let groups = timeline.groups.into_iter().map(|(name, series)| GroupSeries {
+    let groups = timeline.groups.into_iter().map(|(name, series, trend)| GroupSeries {
         name,
+        trend: Status::of_direction(trend.direction),
         lag: figure_series(&series, |sample| sample.lag.round() as i64),
         behind_ms: figure_series(&series, |sample| sample.behind_ms as i64),
         consumed: figure_series(&series, |sample| rounded(sample.consumed)),

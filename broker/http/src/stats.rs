@@ -325,7 +325,8 @@ struct GroupStats {
     lag: Option<i64>,
     /// A lower bound on the age of the oldest unconsumed record.
     behind_ms: Option<i64>,
-    /// Whether `lag` and `behind_ms` omit a partition that is offline. Such a group is sorted as if it lagged most.
+    /// Whether `lag` and `behind_ms` omit a partition that is offline, or has records but no committed offset. Such a
+    /// group is sorted as if it lagged most.
     partial: bool,
     /// The pauses that are in effect.
     pauses: Vec<PauseEntry>,

@@ -90,7 +90,7 @@ pub mod groups {
     pub mod routed {
         pub use alluvium_service_core::groups::api::routed::{
             Commits, GroupSummary, commit, committed, committed_in, consumer_heartbeat, delete, describe,
-            lag, list,
+            list,
         };
     }
 
@@ -152,6 +152,10 @@ pub mod monitoring {
         discover_peers, events, groups, history, http_urls, own_url, peer_urls, retention, topic, topics,
         versions,
     };
+
+    pub mod lag {
+        pub use alluvium_service_operator::monitoring::api::lag::{of_described, of_group};
+    }
 
     pub mod capacity {
         pub use alluvium_service_operator::monitoring::api::capacity::{Capacity, Usage, capacity};

@@ -8,10 +8,10 @@ mod details;
 mod export;
 mod insight;
 mod lag;
+mod measure;
 pub(crate) mod pause;
 mod pause_status;
 mod progress;
-mod trend;
 pub(crate) mod uncommitted;
 
 use alluvium_cli_connection::context::Context;

@@ -1,6 +1,6 @@
 // The page of a consumer group or a queue.
 
-import { now, read, send } from "./api.js";
+import { read, send } from "./api.js";
 import { chart, headline, latest, windowChoice, windowOf } from "./chart.js";
 import { deadLettersView } from "./dead-letters.js";
 import { diagnosis } from "./diagnosis.js";
@@ -21,12 +21,20 @@ import { settingsList } from "./settings.js";
 import { PAGE_ROWS, table } from "./table.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { ClusterEvent, Group, History, Page, PauseStatus, Queue, View } from "./types.js" */
+/** @import { ClusterEvent, Group, GroupLag, History, Page, PauseStatus, Queue, View } from "./types.js" */
 
-/** @param {Group} group */
-const lagOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
+/** A queue's backlog. @param {Group} group */
+const backlogOf = ({ partitions }) => (partitions.some((it) => it.lag === null) ? null : sum(partitions, (it) => it.lag));
 
-/** @typedef {{ group: Group, queue: Queue | null, pause: PauseStatus | null }} Described */
+/** @param {GroupLag["total"]} total */
+function lagText({ lag, known_lag: known, upper_bound: isUpperBound }) {
+  if (lag === null) return known && !isUpperBound ? `≥ ${count(known)}` : "unknown";
+  return `${isUpperBound ? "≤ " : ""}${count(lag)}`;
+}
+
+/** @typedef {Omit<Group["partitions"][0], "offset"> & { offset: number | null } & Partial<GroupLag["partitions"][0]>} Row */
+
+/** @typedef {{ group: Group, lag: GroupLag | null, queue: Queue | null, pause: PauseStatus | null }} Described */
 
 /** The group as it behaves, which is as if it had no pause if its members cannot follow one. @param {Described} described @returns {Group} */
 const effective = ({ group, pause }) =>
@@ -36,27 +44,31 @@ const effective = ({ group, pause }) =>
 async function describe({ name, section }, signal) {
   /** @type {Group} */
   const group = await (section === "queues" ? readGroupOrQueue(name, signal) : read(path`groups/${name}`, { signal }));
-  const [queue, pause] = await Promise.all([group.kind === "share" ? readQueue(name, signal) : null, group.pauses?.length ? readPause(name, signal) : null]);
-  return { group, queue, pause };
+  const [lag, queue, pause] = await Promise.all([
+    group.kind === "share" ? null : read(path`groups/${name}/lag`, { signal }),
+    group.kind === "share" ? readQueue(name, signal) : null,
+    group.pauses?.length ? readPause(name, signal) : null,
+  ]);
+  return { group, lag, queue, pause };
 }
 
-/** @param {string} name @param {Group} group @param {Queue | null} queue @param {History} history */
-function summary(name, group, queue, history) {
+/** @param {string} name @param {Group} group @param {GroupLag | null} lag @param {Queue | null} queue @param {History} history */
+function summary(name, group, lag, queue, history) {
   const { kind, members } = group;
   const { state, counts } = queue ?? group;
   const activity = queue && !hasConsumers(queue)
-    ? badge(lagOf(group) ? "warn" : "plain", "No consumers")
-    : stateBadge({ name, state: queue?.consumers.length ? "Stable" : state, members: 0, lag: lagOf(group) }, history);
+    ? badge(backlogOf(group) ? "warn" : "plain", "No consumers")
+    : stateBadge({ name, state: queue?.consumers.length ? "Stable" : state, members: 0, lag: lag ? lag.total.known_lag : backlogOf(group) }, history);
   const status = pauseBadge({ pauses: group.pauses, topics: topicsOf(group) }) || activity;
-  if (kind !== "share") {
-    const behind = latest(history.groups[0]?.behind_ms);
+  if (lag) {
+    const { behind_ms: behind, lost } = lag.total;
     const age = behind == null ? NONE : behind < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(behind / 1000) * 1000)}`;
-    return figures({ State: status, Members: count(members.length), Lag: count(lagOf(group)), Behind: age, Protocol: kind });
+    return figures({ State: status, Members: count(members.length), Lag: lagText(lag.total), ...(lost > 0 && { Lost: count(lost) }), Behind: age, Protocol: kind });
   }
   return figures({
     ...(queue && { Kind: kindOf(queue) }),
     State: status,
-    Backlog: count(lagOf(group)),
+    Backlog: count(backlogOf(group)),
     Ready: count(counts?.ready),
     "In flight": count(counts?.in_flight),
     Delayed: count(counts?.delayed),
@@ -65,15 +77,16 @@ function summary(name, group, queue, history) {
   });
 }
 
-/** @param {History} history @param {ClusterEvent[]} rebalances @param {boolean} isQueue */
-function charts(history, rebalances, isQueue) {
+/** @param {History} history @param {ClusterEvent[]} rebalances @param {GroupLag | null} current Null for a queue. */
+function charts(history, rebalances, current) {
+  const isQueue = !current;
   const [{ lag = [], consumed = [], behind_ms: behind = [] } = {}] = history.groups;
   const produced = history.total.records_in.map((_, at) =>
     history.topics.length && history.topics.every((it) => it.records_in[at] !== null) ? sum(history.topics, (it) => it.records_in[at]) : null);
   const [marks, title, verb] = [marksOf(rebalances), isQueue ? "Backlog" : "Lag", isQueue ? "finished" : "consumed"];
   const none = "No history for this period";
   return h("div", { class: "thirds" },
-    chart({ title, headline: headline([count(latest(lag)), "records"]), history, lines: [{ name: title.toLowerCase(), values: lag }], format: count, axis: short, marks, none }),
+    chart({ title, headline: headline([current ? lagText(current.total) : count(latest(lag)), "records"]), history, lines: [{ name: title.toLowerCase(), values: lag }], format: count, axis: short, marks, none }),
     chart({ title: "Time behind", headline: headline([duration(latest(behind)), "or more"]), history, lines: [{ name: "age of the oldest record", values: behind }], format: duration, marks, none }),
     chart({
       title: "Records per second",
@@ -87,11 +100,17 @@ function charts(history, rebalances, isQueue) {
     }));
 }
 
-/** @param {Group["partitions"][0]} standing */
-const partitionLink = ({ topic, partition, offset }) => link(path`topics/${topic}/records?partition=${partition}&offset=${Math.max(0, offset)}`, `${topic}-${partition}`);
+/** @param {Row} standing */
+const partitionLink = ({ topic, partition, offset }) => link(path`topics/${topic}/records?partition=${partition}&offset=${Math.max(0, offset ?? 0)}`, `${topic}-${partition}`);
 
-/** @param {Group} group @returns {(Column<Group["partitions"][0]> | false)[]} */
-function partitionColumns({ kind, members, partitions }) {
+/** @param {Row} row @param {number} most */
+function lagCell({ lag, log_end: end, upper_bound: isUpperBound }, most) {
+  if (lag === null) return end == null ? badge("bad", "No leader") : badge("warn", "Not committed");
+  return span("inline", `${isUpperBound ? "≤ " : ""}${count(lag)}`, meter(lag / most));
+}
+
+/** @param {Group} group @param {Row[]} partitions @returns {(Column<Row> | false)[]} */
+function partitionColumns({ kind, members }, partitions) {
   const [isQueue, most] = [kind === "share", partitions.reduce((most, it) => Math.max(most, it.lag ?? 0), 1)];
   const owners = new Map(members.flatMap((member) => Object.entries(member.assignment).flatMap(([topic, all]) => all.map((it) => [`${topic}-${it}`, member]))));
   /** @param {string} partition */
@@ -103,7 +122,8 @@ function partitionColumns({ kind, members, partitions }) {
     isQueue && { title: "Ready", style: "number", cell: (it) => count(it.counts?.ready) },
     isQueue && { title: "In flight", style: "number", cell: (it) => count(it.counts?.in_flight) },
     isQueue && { title: "Delayed", style: "number", cell: (it) => count(it.counts?.delayed) },
-    { title: isQueue ? "Backlog" : "Lag", style: "number", cell: ({ lag }) => (lag === null ? badge("bad", "No leader") : span("inline", count(lag), meter(lag / most))) },
+    { title: isQueue ? "Backlog" : "Lag", style: "number", cell: (it) => lagCell(it, most) },
+    partitions.some((it) => it.lost) && { title: "Lost", style: "number", cell: (it) => count(it.lost) },
   ];
 }
 
@@ -125,18 +145,18 @@ const MEMBER_COLUMNS = [
 function progressView(page) {
   const { name } = page;
   const resume = button("Resume", () => resumeGroup(name), { hidden: true });
-  /** @param {AbortSignal} signal @returns {Promise<[Described, History, ClusterEvent[], History | null]>} */
+  /** @param {AbortSignal} signal @returns {Promise<[Described, History, ClusterEvent[]]>} */
   const load = (signal) => Promise.all([
     describe(page, signal),
     read(path`history?group=${name}&window=${windowOf(page)}`, { signal }),
     readEvents(signal, { group: name, limit: 20 }),
-    // The steps of a longer window are too coarse for a trend.
-    windowOf(page) === "5m" ? null : read(path`history?group=${name}&window=1m`, { signal }),
   ]);
-  const view = live(page.signal, load, ([described, history, rebalances, lastMinute]) => {
-    const { group: { pauses }, queue, pause } = described;
+  const view = live(page.signal, load, ([described, history, rebalances]) => {
+    const { group: { pauses }, lag, queue, pause } = described;
     const group = effective(described);
-    const { kind, members, partitions } = group;
+    const { kind, members } = group;
+    /** @type {Row[]} */
+    const partitions = lag ? lag.partitions.map((it) => ({ ...it, offset: it.committed, counts: null })) : group.partitions;
     const [isQueue, limit] = [kind === "share", Number(page.query.rows) || PAGE_ROWS];
     resume.hidden = !pauses?.length;
     const more = () => {
@@ -149,11 +169,11 @@ function progressView(page) {
     return [
       pauseNotice(pauses, pause, group),
       Boolean(pauses?.length) && pauseWarnings(queue),
-      queue ? warnings(queue) : diagnosis(name, group, lastMinute ?? history, rebalances, now()),
-      summary(name, group, queue, lastMinute ?? history),
-      charts(history, rebalances, isQueue),
+      queue ? warnings(queue) : lag && diagnosis(lag),
+      summary(name, group, lag, queue, history),
+      charts(history, rebalances, lag),
       queue && [dropsCard(queue), routesCard(queue), consumersCard(queue)],
-      card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),
+      card("Partitions", null, shown.length ? table("Partitions", partitionColumns(group, partitions), shown, { key: (it) => `${it.topic}-${it.partition}` }) : empty("No offsets yet"), footer(partitions)),
       (!queue || members.length > 0) && card("Members", null,
         members.length ? table("Members", MEMBER_COLUMNS, members.slice(0, limit), { key: (it) => it.id }) : empty("No members", isQueue && "Workers that use HTTP are not listed."),
         footer(members)),

@@ -1,46 +1,24 @@
-// The list of consumer groups, and the trend of a group's lag.
+// The list of consumer groups.
 
 import { read } from "./api.js";
 import { sparkline } from "./chart.js";
 import { badge, empty, h, link, notice, path, search, span } from "./dom.js";
-import { count, duration, groupLabel, NONE, plural, sum } from "./format.js";
+import { count, duration, groupLabel, NONE, plural } from "./format.js";
 import { pauseBadge } from "./pause.js";
 import { listing } from "./table.js";
-import { directionOf } from "./trend.js";
 
 /** @import { Column } from "./table.js" */
-/** @import { GroupRow, Groups, History, Page, Series, View } from "./types.js" */
-
-/** Trends are judged over this time. */
-const TREND_MS = 30_000;
-
-/** The values of the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
-const period = ({ step_ms: step }, values) => (values ?? []).slice(-TREND_MS / step);
-
-/** The average over the last `TREND_MS`. @param {History} history @param {Series | undefined} values */
-export function recentMean(history, values) {
-  const measured = period(history, values).filter((value) => value !== null);
-  return sum(measured, (value) => value) / (measured.length || 1);
-}
+/** @import { GroupRow, Groups, History, Page, View } from "./types.js" */
 
 /** @param {History} history @param {string} name */
-export function trendOf(history, name) {
-  const series = history.groups.find((group) => group.name === name);
-  return directionOf(period(history, series?.lag), recentMean(history, series?.consumed), history.step_ms);
-}
-
-/** The change of a group's lag in records per second, or 0 if it has no clear direction. @param {History} history @param {string} name */
-function growthOf(history, name) {
-  const trend = trendOf(history, name);
-  return typeof trend === "number" ? trend : 0;
-}
+const trendOf = (history, name) => history.groups.find((group) => group.name === name)?.trend;
 
 /** @param {Pick<GroupRow, "name" | "state" | "members" | "lag">} group @param {History} history */
 export function stateBadge({ name, state, members, lag }, history) {
   if (state === "Empty") return badge(lag ? "warn" : "plain", "No members");
   if (state !== "Stable") return badge("warn", state === "Dead" ? state : "Rebalancing");
-  const trend = lag ? growthOf(history, name) : 0;
-  return trend > 0 ? badge("warn", "Falling behind") : badge("good", trend < 0 ? "Catching up" : members ? `Stable · ${plural(members, "member")}` : "Stable");
+  const trend = lag ? trendOf(history, name) : null;
+  return trend === "falling_behind" ? badge("warn", "Falling behind") : badge("good", trend === "catching_up" ? "Catching up" : members ? `Stable · ${plural(members, "member")}` : "Stable");
 }
 
 /** @param {GroupRow} group */
@@ -56,10 +34,10 @@ export const topicLinks = ({ topics }) =>
 /** @param {History} history @returns {Record<string, Column<GroupRow>>} */
 export const groupColumns = (history) => ({
   name: { title: "Group", style: "name", sort: "name", cell: groupLink },
-  state: { title: "State", sort: "state", cell: (it) => (it.partial ? badge("bad", "Partition offline") : pauseBadge(it) || stateBadge(it, history)) },
+  state: { title: "State", sort: "state", cell: (it) => pauseBadge(it) || (it.partial ? badge("warn", "Lag unknown") : stateBadge(it, history)) },
   topics: { title: "Topics", cell: topicLinks },
   members: { title: "Members", style: "number", sort: "members", cell: (it) => count(it.members) },
-  trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, growthOf(history, name) > 0 ? "warn" : "") },
+  trend: { title: "Trend", style: "minor", cell: ({ name }) => sparkline(history, history.groups.find((it) => it.name === name)?.lag, trendOf(history, name) === "falling_behind" ? "warn" : "") },
   lag: { title: "Lag", style: "number", sort: "lag", cell: lagOf },
   behind: { title: "Behind", style: "number", sort: "behind", cell: ({ behind_ms: ms, partial }) => (ms === null || partial ? NONE : ms < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(ms / 1000) * 1000)}`) },
 });

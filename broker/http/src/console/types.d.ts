@@ -26,6 +26,7 @@ export type Conditions = Api["Conditions"];
 export type Counts = Api["QueueCounts"];
 export type Exchange = Api["Exchange"];
 export type Group = Api["Group"];
+export type GroupLag = Api["GroupLag"];
 export type GroupRow = Refined<Api["GroupStats"], { amqp: AmqpName | null }>;
 export type GroupSeries = Api["GroupSeries"];
 export type Groups = Refined<Api["GroupList"], { groups: GroupRow[] }>;

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::lag::Reading;
 use alluvium_cli::terminal::error::CommandError;
 use alluvium_client::{Client, failure::Exit, lock};
 use tokio::time::Instant;
@@ -39,7 +40,7 @@ pub(super) async fn show(
         }
         let mut lag = 0;
         for (partition, (start, end)) in &watermarks {
-            lag += (end - positions.get(partition).unwrap_or(start)).max(0);
+            lag += Reading::from_offsets(positions.get(partition).copied(), *start, *end).records;
         }
 
         let sample = Sample::take(counters);

@@ -8,9 +8,9 @@ pub mod api;
 pub mod audit;
 pub mod eviction;
 mod history;
-pub mod lag;
 mod lost_records;
 mod new_partitions;
+pub mod positions;
 pub mod restore;
 
 use std::{
@@ -39,7 +39,7 @@ use replication::{
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use self::lag::{EndOffsetHistory, GroupLag};
+use self::positions::Position;
 use crate::{
     broker::{Broker, BrokerInternals},
     configs::group_settings::NodeCatalog,
@@ -101,8 +101,6 @@ pub struct Groups {
     /// Whether the failure to create the offsets topic has already been logged.
     creation_failed: AtomicBool,
     coordinators: Coordinators<PartitionGroups>,
-    /// A history of partition end offsets, used to estimate consumer lag as a duration.
-    pub ends: EndOffsetHistory,
 }
 
 /// Whether the request is a group's first commit in a topic, and the cluster has a bucket. A restore must know that the group
@@ -145,7 +143,6 @@ impl Groups {
             started: Instant::now(),
             creation_failed: AtomicBool::new(false),
             coordinators: Coordinators::new(CONSUMER_OFFSETS, new_state),
-            ends: EndOffsetHistory::default(),
         }
     }
 
@@ -350,20 +347,19 @@ impl Groups {
         }
     }
 
-    /// The committed offsets of all groups and queues. The lag fields are left at zero.
-    pub fn commits(&self, broker: &Broker) -> Vec<GroupLag> {
+    /// The committed offsets of all groups and queues.
+    pub fn commits(&self, broker: &Broker) -> Vec<Position> {
         let image = broker.node.metadata();
         let mut commits = Vec::new();
         for host in self.coordinators.all(broker) {
             host.read(|groups| {
-                commits.extend(groups.coordinator.offsets().map(|stored| GroupLag {
+                commits.extend(groups.coordinator.offsets().map(|stored| Position {
                     group: Arc::clone(stored.group_id),
                     topic: Arc::clone(stored.topic),
                     partition: stored.partition,
                     is_queue: false,
                     committed: stored.committed.offset,
-                    lag: 0,
-                    behind_ms: 0,
+                    seek_ms: stored.committed.carried.seek.map(|seek| seek.time_ms),
                 }));
 
                 let ledger = groups.coordinator.ledger();
@@ -372,14 +368,13 @@ impl Groups {
                         ledger.progress_by_partition(group)
                     {
                         let Some(topic) = image.topics_by_id.get(&topic_id) else { continue };
-                        commits.push(GroupLag {
+                        commits.push(Position {
                             group: Arc::clone(group),
                             topic: Arc::clone(&topic.name),
                             partition,
                             is_queue: true,
                             committed: progress.start + progress.finished,
-                            lag: 0,
-                            behind_ms: 0,
+                            seek_ms: None,
                         });
                     }
                 }

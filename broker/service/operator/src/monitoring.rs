@@ -3,6 +3,7 @@
 //! - Every 2 s, the `sampler` puts this node's traffic, lag and events into its outbox. Each node pulls all outboxes into
 //!   its `history`, which covers one hour.
 //! - On request, each node makes a `report` of its disk, replicas and groups. A `snapshot` joins them.
+//! - `lag` measures the groups that this node coordinates, for the sampler, for `scrape` and on request.
 //! - `load` measures a node for `cluster capacity`, and `rates` and `zones` do so for `cluster top`.
 //! - `scrape` renders `/metrics`.
 //!
@@ -13,6 +14,7 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod history;
+mod lag;
 mod load;
 mod memory;
 mod rates;
@@ -39,6 +41,7 @@ use self::{
 pub fn register(broker: &mut Broker) {
     broker.set_state(Monitor::default());
     calls::register(broker);
+    lag::register(broker);
     memory::register(broker);
     load::register(broker);
     api::shutdown::register(broker);

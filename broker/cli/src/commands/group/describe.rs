@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use alluvium_api::lag::GroupLag;
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     error::CommandError,
@@ -16,12 +17,12 @@ use serde_json::{Value, json};
 use super::{
     insight::Insight,
     known,
-    lag::{Lag, lags},
+    measure::{Subject, lags, partition_of},
     pause_status::PAUSED,
-    progress::{Facts, Progress},
+    progress::{self, LOST, add_lag},
 };
 
-const COLUMNS: [Column; 12] = [
+const COLUMNS: [Column; 13] = [
     Column::left("GROUP", "group"),
     Column::left("STATE", "state"),
     Column::left("TOPIC", "topic"),
@@ -29,6 +30,7 @@ const COLUMNS: [Column; 12] = [
     Column::right("COMMITTED", "committed"),
     Column::right("LOG-END", "log_end"),
     Column::right("LAG", "lag"),
+    LOST,
     Column::left("CLIENT-ID", "client_id"),
     Column::left("HOST", "host"),
     Column::left("MEMBER", "member").wide(),
@@ -46,11 +48,10 @@ pub(crate) struct DescribeArgs {
 pub(super) async fn run(context: &Context, arguments: &DescribeArgs) -> Result<Exit, CommandError> {
     let client = Client::connect(&context.settings).await?;
     let mut report = Report::new("group describe", &COLUMNS);
-    // `Insight` reads pauses and history from the HTTP API. From those, `Progress` tells whether a group catches up.
     let insight = Insight::connect(context).await;
     let paused = insight.pauses(&arguments.groups).await;
 
-    let mut notes = Vec::new();
+    let mut groups = Vec::new();
     for group in &arguments.groups {
         let details = match known(&client, group).await {
             Ok(details) => details,
@@ -61,26 +62,19 @@ pub(super) async fn run(context: &Context, arguments: &DescribeArgs) -> Result<E
             }
             Err(failure) => return Err(failure.into()),
         };
+        groups.push(Subject { name: group, details, pause: paused.get(group) });
+    }
 
-        let owners = owners(&details.described);
-        let lags = lags(&client, &details, &mut report).await?;
-        let facts =
-            Facts { group: &details.described, lags: &lags, owners: &owners, pause: paused.get(group) };
-        let progress = Progress::of(&facts, &insight, context.clock.now_ms()).await;
-
-        for mut row in describe_rows(&facts, &context.terminal) {
-            if let Some(progress) = &progress {
-                row["progress"] = progress.to_json();
-            }
+    let lags = lags(&client, &insight, &groups, &mut report).await?;
+    let mut notes = Vec::new();
+    for (group, lag) in groups.iter().zip(&lags) {
+        for mut row in describe_rows(group, lag, &context.terminal) {
+            row["progress"] = progress::to_json(lag);
             report.row(row);
         }
 
-        if let Some(pause) = facts.pause {
-            notes.push(pause.explain(group));
-        }
-        if let Some(progress) = &progress {
-            notes.extend(progress.explain(group));
-        }
+        notes.extend(group.pause.map(|pause| pause.explain(group.name)));
+        notes.extend(progress::explain(group.name, lag, context.clock.now_ms()));
     }
 
     let exit = report.print(&context.terminal)?;
@@ -104,26 +98,31 @@ fn owners(group: &DescribedGroup) -> BTreeMap<TopicPartition, &DescribedGroupMem
 }
 
 /// A row for each partition, and for each member without one. A group always has at least one row.
-fn describe_rows(facts: &Facts<'_>, terminal: &Terminal) -> Vec<Value> {
+fn describe_rows(group: &Subject<'_>, lag: &GroupLag, terminal: &Terminal) -> Vec<Value> {
+    let described = &group.details.described;
+    let owners = owners(described);
+
     let mut rows = Vec::new();
-    for (partition, lag) in facts.lags {
-        let mut row = describe_row(facts.group, Some((partition, lag)), facts.owners.get(partition).copied());
-        if let Some(pause) = facts.pause {
-            row["pause"] = pause.of_partition(partition, terminal);
+    for lag in &lag.partitions {
+        let partition = partition_of(lag);
+        let mut row = describe_row(described, owners.get(&partition).copied());
+        add_lag(&mut row, lag, terminal);
+        if let Some(pause) = group.pause {
+            row["pause"] = pause.of_partition(&partition, terminal);
         }
         rows.push(row);
     }
 
-    let busy: BTreeSet<&str> = facts.owners.values().map(|owner| &*owner.member_id).collect();
-    for member in &facts.group.members {
+    let busy: BTreeSet<&str> = owners.values().map(|owner| &*owner.member_id).collect();
+    for member in &described.members {
         if !busy.contains(&*member.member_id) {
-            rows.push(describe_row(facts.group, None, Some(member)));
+            rows.push(describe_row(described, Some(member)));
         }
     }
 
     if rows.is_empty() {
-        let mut row = describe_row(facts.group, None, None);
-        if let Some(pause) = facts.pause {
+        let mut row = describe_row(described, None);
+        if let Some(pause) = group.pause {
             row["pause"] = pause.of_group(terminal);
         }
         rows.push(row);
@@ -131,22 +130,17 @@ fn describe_rows(facts: &Facts<'_>, terminal: &Terminal) -> Vec<Value> {
     rows
 }
 
-/// Builds one row of `group describe`. A row shows a partition and the member that owns it, a member without
-/// partitions, or a group with no partitions or members.
-fn describe_row(
-    group: &DescribedGroup,
-    partition: Option<(&TopicPartition, &Lag)>,
-    owner: Option<&DescribedGroupMember>,
-) -> Value {
-    let (partition, lag) = partition.unzip();
+/// A row without a partition.
+fn describe_row(group: &DescribedGroup, owner: Option<&DescribedGroupMember>) -> Value {
     json!({
         "group": &*group.group_id,
         "state": &*group.group_state,
-        "topic": partition.map(|partition| &*partition.topic),
-        "partition": partition.map(|partition| partition.partition),
-        "committed": lag.map(|lag| lag.committed),
-        "log_end": lag.and_then(|lag| lag.log_end),
-        "lag": lag.and_then(|lag| lag.lag),
+        "topic": null,
+        "partition": null,
+        "committed": null,
+        "log_end": null,
+        "lag": null,
+        "lost": null,
         "client_id": owner.map(|member| &*member.client_id),
         "host": owner.map(|member| member.client_host.trim_start_matches('/')),
         "member": owner.map(|member| &*member.member_id),

@@ -1,10 +1,10 @@
-//! What the HTTP API knows about groups beyond Kafka's APIs: their pauses and their recent history.
+//! What the HTTP API knows about groups beyond Kafka's APIs: their pauses and their exact lag.
 //!
 //! The group commands also work without this information: against Kafka, and for users who may not read it.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use alluvium_api::history::{Event, EventKind, Events, History};
+use alluvium_api::lag::GroupLag;
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, Request, encoded, failure},
@@ -16,27 +16,30 @@ use serde::de::DeserializeOwned;
 
 use super::pause_status::PauseStatus;
 
-const CONCURRENT_REQUESTS: usize = 16;
-/// The most topics of a group that the broker reports on.
-const MAX_TOPICS: usize = 32;
+pub(super) const CONCURRENT_REQUESTS: usize = 16;
 
 pub(super) struct Insight {
-    /// `None` if the brokers have no HTTP API, or the output has no use for it.
+    /// `None` if the brokers have no HTTP API.
     api: Option<Api>,
+    shows_pauses: bool,
     timeout: Duration,
 }
 
 impl Insight {
     pub(super) async fn connect(context: &Context) -> Self {
-        // These modes would not show the information, because scripts depend on their columns.
-        let is_wanted = !matches!(context.terminal.mode, OutputMode::Csv | OutputMode::Name);
-        let api = if is_wanted { Api::over_kafka(context).await.ok().flatten() } else { None };
+        // These modes do not show pauses, because scripts depend on their columns.
+        let shows_pauses = !matches!(context.terminal.mode, OutputMode::Csv | OutputMode::Name);
+        let api = Api::over_kafka(context).await.ok().flatten();
 
-        Self { api, timeout: Duration::from_millis(context.settings.timeout_ms) }
+        Self { api, shows_pauses, timeout: Duration::from_millis(context.settings.timeout_ms) }
     }
 
     /// The status of those of the groups that are paused.
     pub(super) async fn pauses(&self, groups: &[String]) -> BTreeMap<String, PauseStatus> {
+        if !self.shows_pauses {
+            return BTreeMap::new();
+        }
+
         let requests = stream::iter(groups).map(|group| async move {
             let request = Request::new(Method::GET, format!("groups/{}/pause", encoded(group)));
             (group, self.get(request).await)
@@ -61,23 +64,9 @@ impl Insight {
         paused
     }
 
-    /// The last minute of the group's lag, and of the traffic of its topics.
-    pub(super) async fn history(&self, group: &str) -> Option<History> {
-        let request = Request::new(Method::GET, "history".to_owned())
-            .with("group", Some(group))
-            .with("window", Some("1m"))
-            .with("limit", Some(MAX_TOPICS));
-        self.get(request).await.ok()?
-    }
-
-    /// How often the group has rebalanced since that time.
-    pub(super) async fn rebalances(&self, group: &str, since_ms: i64) -> usize {
-        let request = Request::new(Method::GET, "events".to_owned()).with("group", Some(group));
-        let Ok(Some(Events { events })) = self.get(request).await else { return 0 };
-
-        let is_recent_rebalance =
-            |event: &&Event| event.kind == EventKind::Rebalance && event.time >= since_ms;
-        events.iter().filter(is_recent_rebalance).count()
+    /// The broker's account of a group's lag. `None` for Kafka and for 0.3.0, which have none.
+    pub(super) async fn lag(&self, group: &str) -> Result<Option<GroupLag>, String> {
+        self.get(Request::new(Method::GET, format!("groups/{}/lag", encoded(group)))).await
     }
 
     /// Sends a request and decodes its response. The error is a reason to show to the user.

@@ -1,11 +1,8 @@
 //! `alluvium group lag`: shows consumer lag, once or continuously.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use alluvium_api::lag::TotalLag;
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
     error::CommandError,
@@ -13,13 +10,19 @@ use alluvium_cli_terminal::{
     signals::{interrupted, interruptible},
 };
 use alluvium_client::{
-    Client, TopicPartition,
+    Client,
     failure::{Exit, Failure},
 };
 use clap::Args;
 use serde_json::json;
 
-use super::{details::GroupDetails, insight::Insight, known, pause_status::PAUSED};
+use super::{
+    insight::Insight,
+    known,
+    measure::{Subject, lags, partition_of},
+    pause_status::PAUSED,
+    progress::{self, LOST, add_lag, add_total},
+};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
@@ -32,7 +35,7 @@ pub(crate) struct LagArgs {
     /// Refresh every second until interrupted
     #[arg(short, long)]
     watch: bool,
-    /// Exit with status 6 if a group's lag exceeds N records
+    /// Exit with status 6 if a group's lag exceeds N records or is unknown, or if it has lost records
     #[arg(long, value_name = "N")]
     max: Option<i64>,
 }
@@ -42,73 +45,44 @@ impl LagArgs {
         if self.groups.is_empty() { &GROUP_COLUMNS } else { &PARTITION_COLUMNS }
     }
 
-    /// Returns a failure if `lag` exceeds `--max`.
-    fn check(&self, group: &str, lag: i64) -> Option<Failure> {
-        let max = self.max.filter(|max| lag > *max)?;
-        let message = format!("group '{group}' is {lag} records behind, more than {max}");
-        Some(Failure::local(Exit::Unhealthy, "LAG_OVER_THRESHOLD", group, message))
+    /// Returns a failure unless the group is known to be within `--max`.
+    fn check(&self, group: &str, total: &TotalLag) -> Option<Failure> {
+        let max = self.max?;
+        let lag = total.known_lag;
+
+        let (name, message) = if let Some(message) = progress::loss(group, total) {
+            ("RECORDS_LOST", message)
+        } else if lag > max {
+            let bound = if total.upper_bound { "up to " } else { "" };
+            ("LAG_OVER_THRESHOLD", format!("group '{group}' is {bound}{lag} records behind, more than {max}"))
+        } else if total.lag.is_none() {
+            ("LAG_UNKNOWN", format!("group '{group}' {}", progress::unknown_lag(total)))
+        } else {
+            return None;
+        };
+        Some(Failure::local(Exit::Unhealthy, name, group, message))
     }
 }
 
-const PARTITION_COLUMNS: [Column; 7] = [
+const PARTITION_COLUMNS: [Column; 8] = [
     Column::left("GROUP", "group"),
     Column::left("TOPIC", "topic"),
     Column::right("PARTITION", "partition"),
     Column::right("COMMITTED", "committed"),
     Column::right("LOG-END", "log_end"),
     Column::right("LAG", "lag"),
+    LOST,
     PAUSED,
 ];
 
-const GROUP_COLUMNS: [Column; 5] = [
+const GROUP_COLUMNS: [Column; 6] = [
     Column::left("GROUP", "group"),
     Column::left("STATE", "state"),
     Column::right("PARTITIONS", "partitions"),
     Column::right("LAG", "lag"),
+    LOST,
     PAUSED,
 ];
-
-/// The start and end offset of each partition.
-type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
-
-/// A group's committed offset and lag in one partition.
-pub(super) struct Lag {
-    pub(super) committed: Option<i64>,
-    /// `None` if the partition is unavailable.
-    pub(super) log_end: Option<i64>,
-    /// Number of unconsumed records. Never negative, because the end offset is fetched after the committed offset.
-    pub(super) lag: Option<i64>,
-}
-
-impl Lag {
-    fn of(group: &GroupDetails, partition: &TopicPartition, watermarks: &Watermarks) -> Self {
-        let committed = group.committed.get(partition).copied();
-        let Some(&(start, end)) = watermarks.get(partition) else {
-            return Self { committed, log_end: None, lag: None };
-        };
-
-        // Records below the log start offset are deleted, so they do not count as lag.
-        let next_offset = committed.unwrap_or(start).max(start);
-        Self { committed, log_end: Some(end), lag: Some((end - next_offset).max(0)) }
-    }
-}
-
-/// Computes a group's lag in each of its partitions.
-pub(super) async fn lags(
-    client: &Client,
-    group: &GroupDetails,
-    report: &mut Report,
-) -> Result<BTreeMap<TopicPartition, Lag>, Failure> {
-    let partitions = group.partitions();
-    let watermarks = watermarks(client, partitions.clone(), report).await?;
-
-    let mut lags = BTreeMap::new();
-    for partition in partitions {
-        let lag = Lag::of(group, &partition, &watermarks);
-        lags.insert(partition, lag);
-    }
-    Ok(lags)
-}
 
 pub(super) async fn run(context: &Context, arguments: &LagArgs) -> Result<Exit, CommandError> {
     if arguments.watch {
@@ -175,7 +149,7 @@ async fn print_repeatedly(
 /// The connections from which a report is made, and the terminal for which it is formatted.
 struct Sources<'a> {
     client: Arc<Client>,
-    /// Reads the groups' pauses from the HTTP API.
+    /// Reads the groups' pauses and lag from the HTTP API.
     insight: Insight,
     terminal: &'a Terminal,
 }
@@ -187,127 +161,64 @@ impl<'a> Sources<'a> {
     }
 }
 
+/// One row per partition of each group on the command line. Without any, one row per group, and a total.
 async fn report(sources: &Sources<'_>, arguments: &LagArgs) -> Result<Report, Failure> {
-    let mut report = Report::new("group lag", arguments.columns());
-    if arguments.groups.is_empty() {
-        add_group_rows(sources, arguments, &mut report).await?;
-    } else {
-        add_partition_rows(sources, arguments, &mut report).await?;
-    }
-    Ok(report)
-}
-
-/// Adds one row per partition of each group named on the command line.
-async fn add_partition_rows(
-    sources: &Sources<'_>,
-    arguments: &LagArgs,
-    report: &mut Report,
-) -> Result<(), Failure> {
     let Sources { client, insight, terminal } = sources;
-    let paused = insight.pauses(&arguments.groups).await;
+    let mut report = Report::new("group lag", arguments.columns());
 
-    for group in &arguments.groups {
-        let details = match known(client, group).await {
-            Ok(details) => details,
-            // A Kafka error code concerns only this group. Any other failure ends the command.
-            Err(failure) if failure.code.is_some() => {
-                report.fail(failure);
-                continue;
-            }
-            Err(failure) => return Err(failure),
-        };
-
-        let mut behind = 0;
-        for (partition, lag) in lags(client, &details, report).await? {
-            behind += lag.lag.unwrap_or(0);
-            report.row(json!({
-                "group": group,
-                "topic": &*partition.topic,
-                "partition": partition.partition,
-                "committed": lag.committed,
-                "log_end": lag.log_end,
-                "lag": lag.lag,
-                "pause": paused.get(group).map(|status| status.of_partition(&partition, terminal)),
-            }));
-        }
-        if let Some(failure) = arguments.check(group, behind) {
+    let is_summary = arguments.groups.is_empty();
+    let mut names = arguments.groups.clone();
+    if is_summary {
+        let (listed, failures) = client.groups().await?;
+        for failure in failures {
             report.fail(failure);
         }
-    }
-    Ok(())
-}
-
-/// Adds one row per group, and a total. End offsets for all groups are fetched together.
-async fn add_group_rows(
-    sources: &Sources<'_>,
-    arguments: &LagArgs,
-    report: &mut Report,
-) -> Result<(), Failure> {
-    let Sources { client, insight, terminal } = sources;
-    let (listed, failures) = client.groups().await?;
-    for failure in failures {
-        report.fail(failure);
+        names.extend(listed.into_keys());
     }
 
-    let names: Vec<String> = listed.into_keys().collect();
     let paused = insight.pauses(&names).await;
-
     let mut groups = Vec::new();
-    for id in names {
-        match known(client, &id).await {
-            Ok(details) => groups.push((id, details)),
+    for name in &names {
+        match known(client, name).await {
+            Ok(details) => groups.push(Subject { name, details, pause: paused.get(name) }),
             // The group was deleted after it was listed, or has no committed offsets.
-            Err(failure) if failure.exit() == Exit::NotFound => {}
+            Err(failure) if is_summary && failure.exit() == Exit::NotFound => {}
+            // A Kafka error code concerns only this group. Any other failure ends the command.
             Err(failure) if failure.code.is_some() => report.fail(failure),
             Err(failure) => return Err(failure),
         }
     }
 
-    let partitions = groups.iter().flat_map(|(_, group)| group.partitions()).collect();
-    let watermarks = watermarks(client, partitions, report).await?;
+    let lags = lags(client, insight, &groups, &mut report).await?;
+    for (group, lag) in groups.iter().zip(&lags) {
+        if is_summary {
+            let mut row = json!({
+                "group": group.name,
+                "state": &*group.details.described.group_state,
+                "partitions": lag.partitions.len(),
+                "pause": group.pause.map(|status| status.of_group(terminal)),
+            });
+            add_total(&mut row, &lag.total, terminal);
+            report.row(row);
+        } else {
+            for partition in &lag.partitions {
+                let pause = group.pause.map(|status| status.of_partition(&partition_of(partition), terminal));
+                let mut row = json!({"group": group.name, "pause": pause});
+                add_lag(&mut row, partition, terminal);
+                report.row(row);
+            }
+        }
 
-    let mut all_partitions = 0;
-    let mut all_behind = 0;
-    for (id, group) in groups {
-        let partitions = group.partitions();
-        let behind =
-            partitions.iter().filter_map(|partition| Lag::of(&group, partition, &watermarks).lag).sum();
-        all_partitions += partitions.len();
-        all_behind += behind;
-
-        report.row(json!({
-            "group": id,
-            "state": &*group.described.group_state,
-            "partitions": partitions.len(),
-            "lag": behind,
-            "pause": paused.get(&id).map(|status| status.of_group(terminal)),
-        }));
-        if let Some(failure) = arguments.check(&id, behind) {
+        if let Some(failure) = arguments.check(group.name, &lag.total) {
             report.fail(failure);
         }
     }
 
-    report.total(json!({"partitions": all_partitions, "lag": all_behind}));
-    Ok(())
-}
-
-/// Fetches start and end offsets. An unavailable partition is added to `report` as a failure, unless its topic was
-/// deleted.
-async fn watermarks(
-    client: &Client,
-    partitions: BTreeSet<TopicPartition>,
-    report: &mut Report,
-) -> Result<Watermarks, Failure> {
-    let partitions: Vec<TopicPartition> = partitions.into_iter().collect();
-    let mut found = BTreeMap::new();
-    for (partition, response) in client.each_watermarks(&partitions).await? {
-        match response {
-            Ok(watermarks) => {
-                found.insert(partition, watermarks);
-            }
-            Err(failure) if failure.exit() == Exit::NotFound => {}
-            Err(failure) => report.fail(failure),
-        }
+    if is_summary {
+        let partitions = || lags.iter().flat_map(|lag| &lag.partitions);
+        let mut total = json!({"partitions": partitions().count()});
+        add_total(&mut total, &TotalLag::of(partitions()), terminal);
+        report.total(total);
     }
-    Ok(found)
+    Ok(report)
 }

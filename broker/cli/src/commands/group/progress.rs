@@ -1,206 +1,149 @@
-//! Explains why a group is behind, and when it will have caught up, as the console's `diagnosis.js` does.
+//! Puts a group's lag, and the verdict on it, into words and into the fields of rows.
 
-use std::collections::BTreeMap;
-
-use alluvium_cli_terminal::output::count_of;
-use alluvium_client::TopicPartition;
-use alluvium_protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
+use alluvium_api::lag::{GroupLag, PartitionLag, REBALANCE_PERIOD_MS, Status, TotalLag};
+use alluvium_cli_terminal::output::{Column, Terminal, count_of};
 use serde_json::{Value, json};
 
-use super::{
-    insight::Insight,
-    lag::Lag,
-    pause_status::PauseStatus,
-    trend::{Direction, Trend},
-};
+/// Tables have this column only after a loss. JSON always has the field `lost`.
+pub(super) const LOST: Column = Column::right("LOST", "lost_cell").optional();
 
-/// This many rebalances within `STORM_MS` are a rebalance storm, which keeps a group from working.
-const STORM_REBALANCES: usize = 5;
-const STORM_MS: i64 = 120_000;
-/// A group with a steady lag keeps up if it consumes as many records as its lag within this time.
-const KEEPING_UP_SECONDS: f64 = 60.0;
-/// A partition with more than this share of the lag is named as its cause.
-const HOT_SHARE: f64 = 0.7;
-
-/// What `group describe` has found out about a group.
-pub(super) struct Facts<'a> {
-    pub(super) group: &'a DescribedGroup,
-    pub(super) lags: &'a BTreeMap<TopicPartition, Lag>,
-    pub(super) owners: &'a BTreeMap<TopicPartition, &'a DescribedGroupMember>,
-    pub(super) pause: Option<&'a PauseStatus>,
+/// Adds a partition's lag to its row.
+pub(super) fn add_lag(row: &mut Value, lag: &PartitionLag, terminal: &Terminal) {
+    row["topic"] = json!(lag.topic);
+    row["partition"] = json!(lag.partition);
+    row["committed"] = json!(lag.committed);
+    row["log_end"] = json!(lag.log_end);
+    add_figures(row, lag.lag, lag.lost, lag.upper_bound, terminal);
 }
 
-/// Whether a group is catching up, with the figures that show it.
-pub(super) struct Progress {
-    finding: Finding,
-    trend: Trend,
-    lag: i64,
-}
-
-struct Finding {
-    /// A fixed name, which scripts can compare.
-    status: &'static str,
-    /// The rest of a sentence that begins with the group's name.
-    text: String,
-    catch_up_ms: Option<i64>,
-}
-
-impl Finding {
-    fn new(status: &'static str, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), catch_up_ms: None }
+/// Adds the lag of several partitions to a row.
+pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) {
+    add_figures(row, total.lag, Some(total.lost), total.upper_bound, terminal);
+    if total.lag.is_none() {
+        row["known_lag"] = json!(total.known_lag);
+        if terminal.is_table() {
+            row["lag"] = json!(if total.known_lag > 0 {
+                format!("{}+", total.known_lag)
+            } else {
+                "unknown".to_owned()
+            });
+        }
     }
 }
 
-impl Progress {
-    /// Judges the group by its state and its recent history. Returns `None` if the broker offers this user no history.
-    pub(super) async fn of(facts: &Facts<'_>, insight: &Insight, now_ms: i64) -> Option<Self> {
-        let name = &*facts.group.group_id;
-        let (history, rebalances) =
-            tokio::join!(insight.history(name), insight.rebalances(name, now_ms - STORM_MS));
-        let mut trend = Trend::of(&history?);
-
-        // The history is a few seconds older than the offsets, so it may still show a group as behind that has caught up.
-        let lag = facts.lags.values().filter_map(|lag| lag.lag).sum();
-        if lag == 0 && facts.lags.values().all(|lag| lag.lag.is_some()) {
-            trend.behind_ms = Some(0);
-        }
-
-        let finding = facts.by_state(lag, rebalances).unwrap_or_else(|| facts.by_trend(lag, &trend));
-        Some(Self { finding, trend, lag })
+fn add_figures(
+    row: &mut Value,
+    lag: Option<i64>,
+    lost: Option<i64>,
+    is_upper_bound: bool,
+    terminal: &Terminal,
+) {
+    row["lag"] = json!(lag);
+    row["lost"] = json!(lost);
+    if is_upper_bound {
+        row["upper_bound"] = json!(true);
     }
-
-    pub(super) fn to_json(&self) -> Value {
-        let rounded = |rate: Option<f64>| rate.map(|rate| (rate * 100.0).round() / 100.0);
-        json!({
-            "status": self.finding.status,
-            "consumed_per_second": rounded(self.trend.consumed),
-            "produced_per_second": rounded(self.trend.produced),
-            "behind_ms": self.trend.behind_ms,
-            "catch_up_ms": self.finding.catch_up_ms,
-        })
-    }
-
-    /// The finding, and a line of figures if there are any.
-    pub(super) fn explain(&self, group: &str) -> Vec<String> {
-        let mut figures = Vec::new();
-        if self.lag > 0 {
-            figures.push(format!("lag {}", count_of(self.lag as usize, "record")));
-        }
-        if let Some(behind_ms) = self.trend.behind_ms.filter(|ms| *ms >= 1000) {
-            figures.push(format!("at least {} behind", long_duration(behind_ms)));
-        }
-        if let Some(consumed) = self.trend.consumed {
-            figures.push(format!("consuming {} records/s", format_rate(consumed)));
-        }
-        if let Some(produced) = self.trend.produced {
-            figures.push(format!("producers write {} records/s", format_rate(produced)));
-        }
-
-        let mut lines = vec![format!("group '{group}' {}", self.finding.text)];
-        if !figures.is_empty() {
-            lines.push(figures.join(", "));
-        }
-        lines
+    if terminal.is_table() && lost.is_some_and(|lost| lost > 0) {
+        row["lost_cell"] = json!(lost);
     }
 }
 
-impl Facts<'_> {
-    /// The findings that need no measurements.
-    fn by_state(&self, lag: i64, rebalances: usize) -> Option<Finding> {
-        let state = &*self.group.group_state;
-        let unknown = self.lags.values().filter(|lag| lag.lag.is_none()).count();
-        let mut lagging = self.lags.iter().filter(|(_, lag)| lag.lag != Some(0));
+/// The field `progress` of `group describe`.
+pub(super) fn to_json(GroupLag { total, progress, .. }: &GroupLag) -> Value {
+    json!({
+        "status": progress.status,
+        "consumed_per_second": progress.consumed_per_second,
+        "produced_per_second": progress.produced_per_second,
+        "behind_ms": total.behind_ms,
+        "catch_up_ms": progress.catch_up_ms,
+        "expires_at_ms": total.expires_at_ms,
+    })
+}
 
-        let finding = if unknown > 0 {
-            let partitions = count_of(unknown, "partition");
-            Finding::new(
-                "unknown",
-                format!("has an unknown lag: the end offset of {partitions} is unavailable"),
-            )
-        } else if self.lags.is_empty() {
-            Finding::new("no_offsets", "has not committed an offset yet")
-        } else if state == "Empty" && self.group.group_id.ends_with(".redrive") {
-            // The broker keeps such a group for a queue whose dead letters it has sent back.
-            let text = "records the progress of redrives: its lag counts the dead letters from the first that was not redriven";
-            Finding::new("redrive", text)
-        } else if lag == 0 {
-            Finding::new("caught_up", "has caught up")
-        } else if self.pause.is_some_and(|pause| lagging.all(|(partition, _)| pause.stops(partition))) {
-            Finding::new("paused", "lags only in paused partitions: the lag remains until the pause ends")
-        } else if state == "Empty" {
-            Finding::new("no_members", "has no members: the lag remains until a consumer joins")
-        } else if rebalances >= STORM_REBALANCES {
-            let period = long_duration(STORM_MS);
-            let text = format!(
-                "keeps rebalancing, {rebalances} times within {period}: the console shows the causes"
-            );
-            Finding::new("keeps_rebalancing", text)
-        } else if state != "Stable" {
-            Finding::new(
-                "rebalancing",
-                "is rebalancing: its members continue once they have their new partitions",
-            )
-        } else {
-            return None;
-        };
-        Some(finding)
+/// The verdict, the loss if there is one, and a line of figures if there are any.
+pub(super) fn explain(group: &str, lag: &GroupLag, now_ms: i64) -> Vec<String> {
+    let GroupLag { total, progress, .. } = lag;
+    let mut lines = vec![format!("group '{group}' {}", verdict(lag))];
+    lines.extend(loss(group, total));
+
+    let mut figures = Vec::new();
+    if total.known_lag > 0 {
+        let bound = if total.upper_bound { "up to " } else { "" };
+        let scope = if total.lag.is_none() { " in the other partitions" } else { "" };
+        figures.push(format!("lag {bound}{}{scope}", count_of(total.known_lag as usize, "record")));
+    }
+    if let Some(behind_ms) = total.behind_ms.filter(|ms| *ms >= 1000) {
+        figures.push(format!("at least {} behind", long_duration(behind_ms)));
+    }
+    if let Some(consumed) = progress.consumed_per_second {
+        figures.push(format!("consuming {} records/s", format_rate(consumed)));
+    }
+    if let Some(produced) = progress.produced_per_second {
+        figures.push(format!("producers write {} records/s", format_rate(produced)));
+    }
+    if !figures.is_empty() {
+        lines.push(figures.join(", "));
     }
 
-    /// The finding for a stable group that has a lag.
-    fn by_trend(&self, lag: i64, trend: &Trend) -> Finding {
-        let consumed = trend.consumed.unwrap_or(0.0);
-        match trend.direction {
-            Direction::Unmeasured => {
-                Finding::new("no_trend", "is behind, with too few measurements for a trend")
-            }
-            _ if consumed == 0.0 => {
-                let text =
-                    "is not committing offsets: its members may be stuck on a record, or commit rarely";
-                Finding::new("not_committing", text)
-            }
-            Direction::Changing(growth) if growth < 0.0 => {
-                let catch_up_ms = (lag as f64 / -growth * 1000.0) as i64;
-                let text = format!("is catching up, in about {}", long_duration(catch_up_ms));
-                Finding { catch_up_ms: Some(catch_up_ms), ..Finding::new("catching_up", text) }
-            }
-            Direction::Changing(growth) => {
-                let text =
-                    format!("is falling behind by {} records/s. {}", format_rate(growth), self.advice(lag));
-                Finding::new("falling_behind", text)
-            }
-            _ if lag as f64 <= KEEPING_UP_SECONDS * consumed => Finding::new("keeping_up", "is keeping up"),
-            Direction::Level => Finding::new("not_catching_up", "is behind, and not catching up"),
-            Direction::Unclear => Finding::new("no_trend", "is behind, with no clear trend"),
-        }
+    if let Some(expires_at_ms) = total.expires_at_ms {
+        let remaining_ms = expires_at_ms - now_ms;
+        let when =
+            if remaining_ms > 0 { format!("in {}", long_duration(remaining_ms)) } else { "now".to_owned() };
+        lines.push(format!("its oldest unread record expires {when}"));
     }
+    lines
+}
 
-    /// What would help a group that is falling behind.
-    fn advice(&self, total_lag: i64) -> String {
-        let members = self.group.members.len();
-        let partitions = self.lags.len();
+pub(super) fn loss(group: &str, total: &TotalLag) -> Option<String> {
+    let records = count_of(total.lost as usize, "record");
+    (total.lost > 0).then(|| format!("group '{group}' has lost {records}, deleted before it read them"))
+}
 
-        if let Some((partition, lag)) = self.lags.iter().max_by_key(|(_, lag)| lag.lag) {
-            if self.pause.is_some_and(|pause| pause.stops(partition)) {
-                return format!("The largest lag is in {partition}, which is paused");
-            }
-            if partitions > 2 && lag.lag.unwrap_or(0) as f64 > HOT_SHARE * total_lag as f64 {
-                let owner = match self.owners.get(partition) {
-                    Some(owner) => {
-                        format!("{} on {}", &*owner.client_id, owner.client_host.trim_start_matches('/'))
-                    }
-                    None => "no member".to_owned(),
-                };
-                return format!("Most of the lag is in {partition}, which {owner} reads");
-            }
+/// The rest of a sentence that begins with the name of a group whose lag is unknown.
+pub(super) fn unknown_lag(total: &TotalLag) -> String {
+    if total.unavailable > 0 {
+        let partitions = count_of(total.unavailable, "partition");
+        return format!("has an unknown lag: the end offset of {partitions} is unavailable");
+    }
+    format!(
+        "has an unknown lag: it has not committed in {} with records",
+        count_of(total.uncommitted, "partition")
+    )
+}
+
+/// The rest of a sentence that begins with the group's name.
+fn verdict(GroupLag { total, progress, .. }: &GroupLag) -> String {
+    match &progress.status {
+        Status::Unknown => unknown_lag(total),
+        Status::NoOffsets => "has not committed an offset yet".into(),
+        Status::Redrive => {
+            "records the progress of redrives: its lag counts the dead letters from the first that was not redriven".into()
         }
-
-        if members < partitions {
-            let members = count_of(members, "member");
-            return format!(
-                "It has {members} for {partitions} partitions, so more members would share the work"
-            );
+        Status::LostRecords => "has nothing left to read, but has not read everything".into(),
+        Status::CaughtUp => "has caught up".into(),
+        Status::Paused => "lags only in paused partitions: the lag remains until the pause ends".into(),
+        Status::NoMembers => "has no members: the lag remains until a consumer joins".into(),
+        Status::KeepsRebalancing => {
+            let period = long_duration(REBALANCE_PERIOD_MS);
+            format!("keeps rebalancing, {} times within {period}: the console shows the causes", progress.rebalances)
         }
-        "To share the work among more members, the topic needs more partitions".to_owned()
+        Status::Rebalancing => "is rebalancing: its members continue once they have their new partitions".into(),
+        Status::NoTrend => "is behind, with no clear trend".into(),
+        Status::NotCommitting => {
+            "is not committing offsets: its members may be stuck on a record, or commit rarely".into()
+        }
+        Status::CatchingUp => {
+            let time = progress.catch_up_ms.map(|ms| format!(", in about {}", long_duration(ms)));
+            format!("is catching up{}", time.unwrap_or_default())
+        }
+        Status::FallingBehind => {
+            let rate = progress.growth_per_second.map(|rate| format!(" by {} records/s", format_rate(rate)));
+            let advice = progress.advice.as_deref().unwrap_or_default();
+            format!("is falling behind{}. {advice}", rate.unwrap_or_default())
+        }
+        Status::KeepingUp => "is keeping up".into(),
+        Status::NotCatchingUp => "is behind, and not catching up".into(),
+        Status::Other(name) => format!("has the status {name}"),
     }
 }
 

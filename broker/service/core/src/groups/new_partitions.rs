@@ -10,7 +10,7 @@ use consumer_groups::{
 };
 use replication::metadata::{MetadataImage, TopicInfo};
 
-use super::{Groups, api::OffsetQuery, lag::GroupLag};
+use super::{Groups, api::OffsetQuery, positions::Position};
 use crate::{
     broker::{Broker, BrokerInternals},
     configs::group_settings::GroupSettings,
@@ -138,8 +138,8 @@ fn implied(topic: &TopicInfo, offset: i64) -> CommittedOffset {
     }
 }
 
-/// The new partitions in which this node's groups have not committed yet. The lag fields are left at zero.
-pub(super) fn uncommitted(broker: &Broker) -> Vec<GroupLag> {
+/// The new partitions in which this node's groups have not committed yet.
+pub(super) fn uncommitted(broker: &Broker) -> Vec<Position> {
     let image = broker.node.metadata();
     let mut found = Vec::new();
     for host in broker.state::<Groups>().coordinators.all(broker) {
@@ -149,14 +149,13 @@ pub(super) fn uncommitted(broker: &Broker) -> Vec<GroupLag> {
                     let Some(topic) = image.topics.get(&**name) else { continue };
                     let added = read_from_start(broker, &image, group, topic, offsets);
                     found.extend(added.filter(|index| !has_offset(offsets, *index)).map(|partition| {
-                        GroupLag {
+                        Position {
                             group: Arc::clone(group),
                             topic: Arc::clone(name),
                             partition,
                             is_queue: false,
                             committed: 0,
-                            lag: 0,
-                            behind_ms: 0,
+                            seek_ms: None,
                         }
                     }));
                 }

@@ -5,6 +5,7 @@
 
 pub mod capacity;
 pub mod history;
+pub mod lag;
 pub mod operator;
 pub mod restart;
 pub mod shutdown;

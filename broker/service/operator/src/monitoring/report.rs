@@ -71,7 +71,7 @@ pub(crate) struct TopicLag {
     pub(crate) topic: Uuid,
     pub(crate) lag: i64,
     pub(crate) behind_ms: i64,
-    /// Whether `lag` omits a partition that is offline.
+    /// Whether `lag` omits a partition that is offline, or has records but no committed offset.
     pub(crate) is_partial: bool,
 }
 

@@ -12,13 +12,11 @@ use alluvium_config::topic_names::is_listed_as_internal;
 use alluvium_service_core::{
     access::trail,
     broker::{Broker, BrokerInternals},
-    groups::{
-        Groups,
-        lag::{self, GroupLag},
-    },
+    groups::Groups,
     health::MAX_LISTED,
     lock,
 };
+use consumer_groups::request::RebalanceCause;
 use replication::{NodeId, cluster::placement::NodeState};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -27,6 +25,7 @@ use super::{
     Monitor, calls,
     events::{Event, EventKind},
     history::{GroupLoad, MAX_SERIES, Point, STEP_MS, Sample, SampleId, Traffic},
+    lag::{self, TopicLags},
     report::TopicLag,
 };
 
@@ -79,6 +78,8 @@ struct Sampler {
     /// The busiest groups. Samples repeat them until lag is measured again.
     groups: Vec<(String, GroupLoad)>,
     committed: HashMap<Arc<str>, Committed>,
+    /// The groups that were paused or resumed since lag was last measured.
+    interrupted: HashSet<Arc<str>>,
     lag_measured: Instant,
     /// The sequence number of the next sample that measures lag.
     lag_due: u64,
@@ -92,11 +93,34 @@ struct Sampler {
     was_paused: bool,
 }
 
-/// The sum of a group's committed offsets, and the number of partitions that it covers.
-#[derive(Clone, Copy)]
+/// A summary of a group's committed offsets.
+#[derive(Clone, Copy, Default)]
 struct Committed {
     sum: i64,
     partitions: usize,
+    last_seek_ms: Option<i64>,
+    lost: i64,
+}
+
+impl Committed {
+    fn of(topics: &[TopicLags]) -> Self {
+        let mut committed = Self::default();
+        for (position, figures) in topics.iter().flat_map(|topic| &topic.committed) {
+            committed.sum = committed.sum.saturating_add(position.committed);
+            committed.partitions += 1;
+            committed.last_seek_ms = committed.last_seek_ms.max(position.seek_ms);
+            committed.lost = committed.lost.saturating_add(figures.map_or(0, |figures| figures.lost));
+        }
+        committed
+    }
+
+    /// How far the offsets have advanced. `None` if the lag has changed for another reason than reading and writing.
+    fn consumed_since(&self, earlier: &Self) -> Option<i64> {
+        // Kafka's tools do not mark their seeks, but no consumer reads backwards.
+        let has_sought = self.last_seek_ms > earlier.last_seek_ms || self.sum < earlier.sum;
+        let is_comparable = self.partitions == earlier.partitions && self.lost <= earlier.lost && !has_sought;
+        is_comparable.then(|| self.sum - earlier.sum)
+    }
 }
 
 /// A broker at the time of the last sample.
@@ -116,6 +140,7 @@ impl Sampler {
             latency: broker.metrics.produce_latency(),
             groups: Vec::new(),
             committed: HashMap::new(),
+            interrupted: HashSet::new(),
             lag_measured: Instant::now(),
             lag_due: 0,
             events_until_ms: 0,
@@ -131,7 +156,7 @@ impl Sampler {
         sampler
     }
 
-    async fn sample(&mut self, broker: &Broker, start_ms: i64) -> Sample {
+    async fn sample(&mut self, broker: &Arc<Broker>, start_ms: i64) -> Sample {
         self.id.sequence += 1;
         // Two long intervals in a row mean that the node is only slow, so the second does not count as a pause.
         self.was_paused = !self.was_paused && self.at.elapsed() > MAX_INTERVAL;
@@ -214,39 +239,31 @@ impl Sampler {
     }
 
     /// Measures the lag of the groups that this node coordinates, and selects the busiest for the history.
-    async fn measure_lag(&mut self, broker: &Broker) {
-        let lag::Lags { known: mut lags, unknown } = lag::lags(broker).await;
-        let partial: HashSet<_> =
-            unknown.iter().map(|lag| (Arc::clone(&lag.group), Arc::clone(&lag.topic))).collect();
-        if !unknown.is_empty() {
-            lags.extend(unknown);
-            lags.sort_by(|a, b| (&a.group, &a.topic).cmp(&(&b.group, &b.topic)));
-        }
+    async fn measure_lag(&mut self, broker: &Arc<Broker>) {
+        let lags = lag::of_all(broker).await;
 
         // One sample is skipped for each `OFFSETS_PER_STEP`: with 5,000 offsets, every third one measures lag.
-        self.lag_due = self.id.sequence + 1 + (lags.len() / OFFSETS_PER_STEP) as u64;
+        let offsets: usize = lags.iter().map(|topic| topic.committed.len()).sum();
+        self.lag_due = self.id.sequence + 1 + (offsets / OFFSETS_PER_STEP) as u64;
         let seconds = mem::replace(&mut self.lag_measured, Instant::now()).elapsed().as_secs_f32();
         let previous = mem::take(&mut self.committed);
+        let interrupted = mem::take(&mut self.interrupted);
 
         let mut by_group = HashMap::new();
         let mut loads = Vec::new();
         for of_group in lags.chunk_by(|a, b| a.group == b.group) {
             let group = &of_group[0].group;
-            let topics = lags_by_topic(broker, of_group, &partial);
-            let committed = Committed {
-                sum: of_group.iter().map(|lag| lag.committed).fold(0, i64::saturating_add),
-                partitions: of_group.len(),
-            };
+            let topics: Vec<TopicLag> = of_group.iter().map(topic_lag).collect();
+            let committed = Committed::of(of_group);
 
-            // A lag that is only partly known is a gap in the history.
-            let is_charted = group.len() <= MAX_TEXT_BYTES && !topics.iter().any(|topic| topic.is_partial);
-            // The sums are comparable only if they cover the same partitions.
+            // A group without a load has a gap in the history, after which its trend begins anew.
+            let is_available = of_group.iter().all(|topic| topic.unavailable() == 0);
+            let is_charted = group.len() <= MAX_TEXT_BYTES && is_available && !interrupted.contains(group);
             if is_charted
                 && let Some(earlier) = previous.get(group)
-                && earlier.partitions == committed.partitions
+                && let Some(consumed) = committed.consumed_since(earlier)
             {
-                let consumed = committed.sum.saturating_sub(earlier.sum).max(0) as f32 / seconds;
-                loads.push((group, group_load(&topics, consumed)));
+                loads.push((group, group_load(&topics, consumed as f32 / seconds)));
             }
 
             self.committed.insert(Arc::clone(group), committed);
@@ -331,10 +348,10 @@ impl Sampler {
 
         let mut events = Vec::new();
         for (group, rebalance) in broker.state::<Groups>().rebalances(broker, interval) {
-            if events.len() == MAX_SAMPLE_EVENTS {
-                break;
+            if matches!(rebalance.cause, RebalanceCause::PausesChanged) {
+                self.interrupted.insert(Arc::clone(&group));
             }
-            if group.len() > MAX_TEXT_BYTES {
+            if events.len() == MAX_SAMPLE_EVENTS || group.len() > MAX_TEXT_BYTES {
                 continue;
             }
 
@@ -347,22 +364,13 @@ impl Sampler {
     }
 }
 
-/// Sums one group's lag by topic. `partial` has each group and topic whose lag omits an offline partition.
-fn lags_by_topic(
-    broker: &Broker,
-    of_group: &[GroupLag],
-    partial: &HashSet<(Arc<str>, Arc<str>)>,
-) -> Vec<TopicLag> {
-    let topics = of_group.chunk_by(|a, b| a.topic == b.topic).filter_map(|of_topic| {
-        let GroupLag { group, topic, .. } = &of_topic[0];
-        Some(TopicLag {
-            topic: broker.partitions().topic(topic)?.id(),
-            lag: of_topic.iter().map(|lag| lag.lag).fold(0, i64::saturating_add),
-            behind_ms: of_topic.iter().map(|lag| lag.behind_ms).max()?,
-            is_partial: partial.contains(&(Arc::clone(group), Arc::clone(topic))),
-        })
-    });
-    topics.collect()
+fn topic_lag(lags: &TopicLags) -> TopicLag {
+    TopicLag {
+        topic: lags.topic.id(),
+        lag: lags.lag(),
+        behind_ms: lags.known().map(|(_, figures)| figures.behind_ms).max().unwrap_or(0),
+        is_partial: lags.unavailable() + lags.uncommitted > 0,
+    }
 }
 
 /// One measurement of a group, which has consumed `consumed` records per second.

@@ -16,14 +16,15 @@ mod topics;
 use std::sync::Arc;
 
 use alluvium_config::{Config, PartitionLevel};
-use alluvium_service_core::{broker::Broker, groups::lag, health};
+use alluvium_service_core::{broker::Broker, health};
 use prometheus::TextEncoder;
 
 use self::families::Families;
+use super::lag;
 
 /// Renders the `/metrics` response.
 pub(crate) async fn render(broker: &Arc<Broker>) -> String {
-    let mut lags = lag::lags(broker).await.known;
+    let mut lags = lag::of_all(broker).await;
     let assessment = health::assess(broker).await;
     lags.retain(|lag| !lag.is_queue);
 

@@ -17,11 +17,10 @@ use super::{
 use crate::{
     access::AccessCheck,
     broker::BrokerInternals,
-    caller::{Caller, CallerInternals, END, only},
+    caller::{Caller, CallerInternals, only},
     error::ServiceError,
     groups::{GroupUser, coordinator_of},
     items::truncated,
-    read::api::leader_offsets,
     rpc::routing::RetryBackoff,
 };
 
@@ -59,14 +58,6 @@ impl MemberSummary {
 /// Decodes the assignment of a classic group's member. It is empty unless the group uses the consumer protocol.
 pub(super) fn classic_assignment(bytes: &[u8]) -> TopicPartitions {
     decode_assignment(bytes).map(|(partitions, _)| partitions).unwrap_or_default()
-}
-
-pub struct PartitionLag {
-    pub topic: String,
-    pub partition: i32,
-    pub committed: i64,
-    /// `None` if the partition leader does not respond.
-    pub lag: Option<i64>,
 }
 
 /// Lists the groups of all live nodes, by group ID.
@@ -243,20 +234,6 @@ pub async fn committed_in(
         commits.retain(|_, (offset, _)| *offset >= 0);
     }
     Ok(topics)
-}
-
-/// Returns a consumer group's lag on each partition with a committed offset.
-pub async fn lag(caller: &Caller, group: &str) -> Result<Vec<PartitionLag>, ServiceError> {
-    let mut partitions = Vec::new();
-    for (topic, commits) in committed(caller, group).await? {
-        let Some(known) = caller.broker.partitions.topic(&topic) else { continue };
-        let ends = leader_offsets(caller, &known.info, commits.keys().copied().collect(), END, false).await;
-        for (partition, (committed, _)) in commits {
-            let lag = ends.get(&partition).map(|end| (end - committed).max(0));
-            partitions.push(PartitionLag { topic: topic.clone(), partition, committed, lag });
-        }
-    }
-    Ok(partitions)
 }
 
 /// Commits offsets in one topic. `member` is the member ID and epoch, or `None` to commit for a group without members.

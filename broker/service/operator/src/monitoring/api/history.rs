@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, hash::Hash, sync::Arc};
 
+use alluvium_api::lag::{Step, TREND_PERIOD_MS, Trend};
 use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
     broker::BrokerInternals,
@@ -42,7 +43,8 @@ pub struct Timeline {
     /// The median and the 99th percentile in milliseconds. Empty without DESCRIBE on the cluster.
     pub produce_latency: Series<(f32, f32)>,
     pub topics: Vec<(Arc<str>, Series<Traffic>)>,
-    pub groups: Vec<(String, Series<GroupSeries>)>,
+    /// Each group has its latest trend, whatever the window.
+    pub groups: Vec<(String, Series<GroupSeries>, Trend)>,
 }
 
 #[derive(Clone, Copy)]
@@ -71,14 +73,17 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
     }
 
     let step_ms = step_ms_for(selection.window_ms);
-    let (start_ms, until_ms, by_time) = {
+    let (start_ms, until_ms, by_time, recent) = {
         let history = lock(&broker.state::<Monitor>().history);
         let nodes = history.sources.keys().filter(|node| broker.node().is_alive(**node)).count();
         let until_ms = history.complete_until(broker.clock.now_ms(), nodes);
         let start_ms = (until_ms - selection.window_ms).div_euclid(step_ms) * step_ms;
-        (start_ms, until_ms, history.points(start_ms, until_ms, step_ms))
+        let recent = history.points(until_ms - TREND_PERIOD_MS, until_ms, STEP_MS);
+        (start_ms, until_ms, history.points(start_ms, until_ms, step_ms), recent)
     };
     let points: Vec<_> = (start_ms..until_ms).step_by(step_ms as usize).map(|at| by_time.get(&at)).collect();
+    let recent_times = (until_ms - TREND_PERIOD_MS..until_ms).step_by(STEP_MS as usize);
+    let recent_points: Vec<_> = recent_times.map(|at| recent.get(&at)).collect();
 
     let image = broker.node().metadata();
     let sees_cluster = access.is_allowed(Describe, CLUSTER);
@@ -129,12 +134,16 @@ pub async fn history(caller: &Caller, selection: Selection) -> Result<Timeline, 
         if groups.len() == selection.limit {
             break;
         }
-        let loads = series(&points, |point| {
+        let load_in = |point: &Point| {
             let (_, load) = point.groups.iter().find(|(group, load)| group == id && is_visible(load))?;
             Some(average_load(load))
-        });
+        };
+        let loads = series(&points, load_in);
         if loads.iter().any(Option::is_some) {
-            groups.push((id.clone(), loads));
+            let steps = series(&recent_points, |point| {
+                load_in(point).map(|load| Step { lag: load.lag, consumed: load.consumed.into() })
+            });
+            groups.push((id.clone(), loads, Trend::of(&steps, STEP_MS)));
         }
     }
 

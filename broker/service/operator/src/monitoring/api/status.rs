@@ -112,7 +112,7 @@ pub struct TopicLag {
     pub lag: i64,
     /// A lower bound on the age of the oldest unconsumed record.
     pub behind_ms: i64,
-    /// Whether `lag` omits a partition that is offline.
+    /// Whether `lag` omits a partition that is offline, or has records but no committed offset.
     pub is_partial: bool,
 }
 

@@ -128,7 +128,7 @@ pub async fn delete(caller: &Caller, name: &str) -> Result<Vec<String>, ServiceE
 
     // The redrive group holds the progress in dead-letter topics. It is deleted with the queue's, unless it has
     // progress in one that stays, whose records would then be redriven again.
-    if owns_dead_letters && routed::lag(&as_broker, &redrive_group(name)).await?.is_empty() {
+    if owns_dead_letters && !has_offsets(&as_broker, &redrive_group(name)).await? {
         // Most queues have no such group.
         let _ = routed::delete(&as_broker, &redrive_group(name)).await;
     }
@@ -167,4 +167,11 @@ async fn check_group(caller: &Caller, name: &str, is_queue: bool) -> Result<(), 
         }
         Err(error) => Err(error),
     }
+}
+
+/// Whether the group has committed in a topic that still exists.
+async fn has_offsets(caller: &Caller, group: &str) -> Result<bool, ServiceError> {
+    let topics = routed::committed(caller, group).await?;
+    let exists = |topic: &str| caller.broker.partitions().topic(topic).is_some();
+    Ok(topics.iter().any(|(topic, commits)| !commits.is_empty() && exists(topic)))
 }

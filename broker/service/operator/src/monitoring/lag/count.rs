@@ -1,0 +1,339 @@
+//! Asks the partition leaders how many records follow a committed offset.
+//!
+//! In most partitions, that is a difference of offsets. With compaction or transactions, and near the log end, the
+//! leader reads the batches, within a budget. What is left counts by its offsets, which gives an upper bound. The leader
+//! remembers how far it got, so a group that does not move costs only the new batches.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
+
+use alluvium_api::lag::Reading;
+use alluvium_formats::records;
+use alluvium_protocol::ErrorCode;
+use alluvium_security::Principal;
+use alluvium_service_core::{
+    broker::{Broker, BrokerInternals},
+    error::ServiceError,
+    partitions::local_log::{self, READ_BYTES},
+    rpc::{self, Call, CallId, routing::RouteTarget},
+    tasks::blocking::run_cancellable,
+};
+use consumer_groups::assigned::PartitionId;
+use futures_util::future::join_all;
+use log_store::{LeaderEpoch, RecordBatch};
+use replication::{Isolation, NodeId, Offsets, Partition};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+
+/// This many offsets are read in any partition. They may be an empty batch, or the marker of a forgotten producer.
+const ALWAYS_READ_OFFSETS: i64 = 8;
+/// A partition with more producers than this is not searched for a transactional one, but assumed to have one.
+const MAX_SEARCHED_PRODUCERS: usize = 10_000;
+/// After this time, a leader with a slow disk responds with differences of offsets.
+const READ_TIMEOUT: Duration = Duration::from_millis(1200);
+const MAX_TALLIES: usize = 1 << 16;
+/// A tally is dropped once it has not been used for this long.
+const TALLY_LIFETIME: Duration = Duration::from_secs(60);
+
+pub(super) fn register(broker: &mut Broker) {
+    broker.set_state(SharedTallies::default());
+    rpc::register::<CountUnread>(broker);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Query {
+    pub(super) partition: PartitionId,
+    pub(super) committed: Option<i64>,
+    /// A queue finishes records in any order, so its `committed` is a count, and no place to read from.
+    pub(super) is_queue: bool,
+}
+
+impl Query {
+    pub(super) fn uncommitted(partition: PartitionId) -> Self {
+        Self { partition, committed: None, is_queue: false }
+    }
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Unread {
+    pub(super) reading: Reading,
+    /// The last append to the segment of the oldest unread record.
+    pub(super) appended_ms: Option<i64>,
+    /// The time from which retention measures the age of that segment.
+    pub(super) retained_from_ms: Option<i64>,
+}
+
+/// How much a leader reads for one call.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Effort {
+    /// For the periodic measurements of all groups.
+    Low,
+    /// For a request about one group.
+    High,
+}
+
+struct Budget {
+    /// A longer range is not begun.
+    max_offsets: i64,
+    reads: usize,
+    deadline: Instant,
+}
+
+impl Budget {
+    fn new(effort: Effort) -> Self {
+        let (max_offsets, reads, time_ms) = match effort {
+            Effort::Low => (10_000, 256, 20),
+            Effort::High => (1_000_000, 4096, 300),
+        };
+        Self { max_offsets, reads, deadline: Instant::now() + Duration::from_millis(time_ms) }
+    }
+
+    fn take_read(&mut self) -> bool {
+        let is_allowed = self.reads > 0 && Instant::now() < self.deadline;
+        self.reads -= usize::from(is_allowed);
+        is_allowed
+    }
+}
+
+/// Omits the queries whose leader is unavailable.
+pub(super) async fn at_leaders(
+    broker: &Arc<Broker>,
+    queries: BTreeSet<Query>,
+    effort: Effort,
+) -> HashMap<Query, Unread> {
+    let mut by_leader: BTreeMap<NodeId, Vec<Query>> = BTreeMap::new();
+    for query in queries {
+        if let Some(topic) = broker.partitions().topic_by_id(query.partition.topic_id)
+            && let Ok(node) = RouteTarget::Leader(&topic.info, query.partition.index).node(broker).await
+        {
+            by_leader.entry(node).or_default().push(query);
+        }
+    }
+
+    let calls = by_leader.into_iter().map(|(node, queries)| async move {
+        let call = CountUnread { queries: queries.clone(), effort };
+        match call.send(broker, RouteTarget::Node(node)).await {
+            Ok(counted) => counted,
+            Err(failure) if failure.error == ErrorCode::UnsupportedVersion => {
+                by_offsets(broker, &queries).await
+            }
+            Err(_) => Vec::new(),
+        }
+    });
+    join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// For leaders of 0.3.0, which tell only their offsets.
+async fn by_offsets(broker: &Broker, queries: &[Query]) -> Vec<(Query, Unread)> {
+    let known: Vec<_> = queries
+        .iter()
+        .filter_map(|query| Some((*query, broker.partitions().topic_by_id(query.partition.topic_id)?)))
+        .collect();
+    let requested: Vec<_> =
+        known.iter().map(|(query, topic)| (&*topic.info, query.partition.index)).collect();
+    let ranges = broker.node().offsets_at_leaders(&requested).await;
+
+    let mut counted = Vec::new();
+    for ((query, _), range) in known.iter().zip(ranges) {
+        let Some(range) = range else { continue };
+        let reading = Reading::from_offsets(query.committed, range.start, range.end);
+        counted.push((*query, Unread { reading, appended_ms: None, retained_from_ms: None }));
+    }
+    counted
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct CountUnread {
+    queries: Vec<Query>,
+    effort: Effort,
+}
+
+impl Call for CountUnread {
+    /// It omits the partitions that the node does not lead.
+    type Response = Vec<(Query, Unread)>;
+    const ID: CallId = CallId::Plain(104);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(2));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        let mut counted = Vec::new();
+        let mut backlogs = Vec::new();
+        for query in self.queries {
+            let Some(topic) = broker.partitions().topic_by_id(query.partition.topic_id) else { continue };
+            let Ok(partition) = broker.partitions().replica(&topic, query.partition.index) else { continue };
+            let Ok(offsets) = partition.offsets() else { continue };
+
+            let reading = Reading::from_offsets(query.committed, offsets.log_start, offsets.high_watermark);
+            let mut unread = Unread { reading, appended_ms: None, retained_from_ms: None };
+            if query.committed.is_some() && reading.records > 0 {
+                let start = reading.log_end - reading.records;
+                if let Some(segment) = partition.segments_from(start, 0).first()
+                    && (start >= offsets.local_start || segment.base_offset <= start)
+                {
+                    unread.appended_ms = Some(segment.last_append_ms);
+                    unread.retained_from_ms = Some(segment.last_append_ms.max(segment.largest_timestamp));
+                }
+                if !query.is_queue {
+                    backlogs.push(Backlog {
+                        place: counted.len(),
+                        id: query.partition,
+                        partition,
+                        offsets,
+                        start,
+                    });
+                }
+            }
+            counted.push((query, unread));
+        }
+
+        if !backlogs.is_empty() {
+            let counts = timeout(READ_TIMEOUT, count_all(broker, backlogs, self.effort)).await;
+            for (place, count) in counts.ok().flatten().unwrap_or_default() {
+                let reading = &mut counted[place].1.reading;
+                reading.records = count.records;
+                reading.is_upper_bound = count.is_upper_bound;
+            }
+        }
+        Ok(counted)
+    }
+}
+
+/// The offsets from `start` to the high watermark.
+struct Backlog {
+    /// Its index in the response.
+    place: usize,
+    id: PartitionId,
+    partition: Arc<Partition>,
+    offsets: Offsets,
+    start: i64,
+}
+
+struct Count {
+    records: i64,
+    is_upper_bound: bool,
+}
+
+/// The number of records from a backlog's start to `end`.
+struct Tally {
+    end: i64,
+    records: i64,
+    version: LogVersion,
+    used: Instant,
+}
+
+/// Changes whenever records may have vanished from the middle or the end of a log.
+#[derive(Clone, Copy, PartialEq)]
+struct LogVersion {
+    epoch: LeaderEpoch,
+    compacted_bytes: Option<u64>,
+}
+
+/// By partition and start offset.
+type Tallies = HashMap<(PartitionId, i64), Tally>;
+
+/// The reading thread holds the lock, so a stalled disk blocks only one thread.
+#[derive(Default)]
+struct SharedTallies(Arc<Mutex<Tallies>>);
+
+/// Returns each backlog's place and count, or `None` if the broker is shutting down.
+async fn count_all(
+    broker: &Broker,
+    mut backlogs: Vec<Backlog>,
+    effort: Effort,
+) -> Option<Vec<(usize, Count)>> {
+    let mut tallies = Arc::clone(&broker.state::<SharedTallies>().0).lock_owned().await;
+    let work = move || {
+        tallies.retain(|_, tally| tally.used.elapsed() < TALLY_LIFETIME);
+        // The short ones come first, because they decide whether a group has caught up.
+        backlogs.sort_by_key(|backlog| backlog.offsets.high_watermark - backlog.start);
+
+        let mut budget = Budget::new(effort);
+        let mut is_sparse = HashMap::new();
+        let mut counts = Vec::new();
+        for backlog in backlogs {
+            let length = backlog.offsets.high_watermark - backlog.start;
+            let is_dense = !*is_sparse.entry(backlog.id).or_insert_with(|| may_be_sparse(&backlog.partition));
+
+            let mut count = Count { records: length, is_upper_bound: false };
+            if !is_dense || length <= ALWAYS_READ_OFFSETS {
+                count = backlog.count(&mut tallies, &mut budget);
+            }
+            counts.push((backlog.place, count));
+        }
+        counts
+    };
+    run_cancellable(work).await
+}
+
+/// Whether the partition may have many offsets that hold no record for a consumer.
+fn may_be_sparse(partition: &Partition) -> bool {
+    if partition.is_compacted() || partition.producer_count() > MAX_SEARCHED_PRODUCERS {
+        return true;
+    }
+    let producers = partition.producers();
+    producers
+        .iter()
+        .any(|(_, producer)| producer.coordinator_epoch >= 0 || producer.transaction_start.is_some())
+}
+
+impl Backlog {
+    fn count(&self, tallies: &mut Tallies, budget: &mut Budget) -> Count {
+        let compacted_bytes = self.partition.compacted().map(|compacted| compacted.saved);
+        let version = LogVersion { epoch: self.offsets.epoch, compacted_bytes };
+        let Offsets { high_watermark, last_stable, .. } = self.offsets;
+
+        let key = (self.id, self.start);
+        let known =
+            tallies.remove(&key).filter(|tally| tally.version == version && tally.end <= high_watermark);
+        let (mut end, mut records) = known.map_or((self.start, 0), |tally| (tally.end, tally.records));
+
+        // Records that only the bucket has are not downloaded for this.
+        let is_readable = end >= self.offsets.local_start && last_stable - end <= budget.max_offsets;
+        while is_readable && end < last_stable && budget.take_read() {
+            let Some((found, next)) = self.read_from(end) else { break };
+            records += found;
+            end = next;
+        }
+
+        if tallies.len() < MAX_TALLIES {
+            tallies.insert(key, Tally { end, records, version, used: Instant::now() });
+        }
+        Count { records: records + high_watermark - end, is_upper_bound: end < high_watermark }
+    }
+
+    /// Makes one read. Returns the number of committed records in it, and the offset after it.
+    fn read_from(&self, offset: i64) -> Option<(i64, i64)> {
+        let (batches, next) =
+            local_log::read(&self.partition, offset, READ_BYTES, Isolation::ReadCommitted).ok()?;
+        // The read has found that the offset was deleted meanwhile.
+        if self.partition.offsets().ok()?.log_start > offset {
+            return None;
+        }
+
+        let end = next.min(self.offsets.last_stable);
+        let mut records = 0;
+        for batch in batches.iter().filter(|batch| batch.base_offset() < end) {
+            records += records_from(batch, offset)?;
+        }
+        Some((records, end))
+    }
+}
+
+/// The number of a batch's records from `offset` on. `None` if the batch is corrupt.
+fn records_from(batch: &RecordBatch, offset: i64) -> Option<i64> {
+    if batch.base_offset() >= offset || batch.record_count() == 0 {
+        return Some(batch.record_count().into());
+    }
+    if batch.record_count() - 1 == batch.last_offset_delta() {
+        return Some(batch.next_offset() - offset);
+    }
+
+    let mut count = 0;
+    records::for_each(batch, |record| count += i64::from(record.offset >= offset)).ok()?;
+    Some(count)
+}

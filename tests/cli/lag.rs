@@ -1,0 +1,90 @@
+//! Lag counts what a group would receive, and neither a loss nor a missing commit passes for having caught up.
+
+use serde_json::{Value, json};
+
+use super::{Broker, rows, run, run_ok, run_with, shared, topic};
+use crate::{
+    conformance::{requests::create, transactions::Transactional},
+    support::{broker::http_get, http::ok, wait::eventually, wire::Wire},
+};
+
+fn column(group: &str, field: &str) -> Value {
+    rows(&run_ok(&format!("group lag {group} -O json"))).iter().map(|row| row[field].clone()).collect()
+}
+
+fn status(group: &str) -> Value {
+    rows(&run_ok(&format!("group describe {group} -O json")))[0]["progress"]["status"].clone()
+}
+
+#[test]
+fn markers_and_aborted_records_are_not_lag() {
+    let mut wire = Wire::open(shared());
+    let id = create(&mut wire, "lag-marked", 1, &[]);
+    let mut producer = Transactional::begin(&mut wire, "lag-marked");
+    for commits in [true, true, false] {
+        for value in ["a", "b", "c"] {
+            assert_eq!(producer.produce(&mut wire, 12, ("lag-marked", id), value), 0);
+        }
+        assert_eq!(producer.end(&mut wire, 5, commits), 0);
+        producer.ended(&mut wire);
+    }
+
+    run_ok("group seek lag-marked --topics lag-marked --to 1");
+    eventually("the last transaction has ended", || column("lag-marked", "lag") == json!([5]));
+    assert_eq!(column("lag-marked", "log_end"), json!([12]));
+
+    // The offset after the last committed record.
+    run_ok("group seek lag-marked --topics lag-marked --to 7 --yes");
+    run_ok("group lag lag-marked --max 0");
+    assert_eq!(status("lag-marked"), "caught_up");
+}
+
+#[test]
+fn a_partition_without_a_commit_has_an_unknown_lag() {
+    topic("lag-halved", 6);
+    assert_eq!(run_with(shared(), "group seek lag-halved --to-file -", "lag-halved 0 3\n").code, 0);
+
+    assert_eq!(column("lag-halved", "committed"), json!([3, null]));
+    assert_eq!(column("lag-halved", "lag"), json!([0, null]));
+    assert_eq!(status("lag-halved"), "unknown");
+
+    let checked = run("group lag lag-halved --max 100");
+    assert!(checked.code == 6 && checked.stderr.contains("has not committed in 1 partition"), "{checked:?}");
+}
+
+#[test]
+fn lost_records_are_announced_counted_and_remembered() {
+    let broker = Broker::ephemeral();
+    let run = |line: &str| run_with(&broker.bootstrap, line, "");
+    let run_ok = |line: &str| {
+        let ran = run(line);
+        assert_eq!(ran.code, 0, "{line}: {ran:?}");
+        ran
+    };
+    let metric = |name: &str| {
+        let series = format!("alluvium_consumer_group_{name}{{group=\"billing\"}} ");
+        let text = http_get(&broker.admin, "/metrics");
+        text.lines().find_map(|line| line.strip_prefix(&series)?.parse::<i64>().ok())
+    };
+    let total = || ok(&broker.http, "GET /v1/groups/billing/lag", Value::Null)["total"].take();
+
+    run_ok("topic create orders --partitions 1 -c retention.ms=3600000");
+    assert_eq!(run_with(&broker.bootstrap, "produce orders", &"x\n".repeat(30)).code, 0);
+    run_ok("group seek billing --topics orders --to 3");
+    assert!(total()["expires_at_ms"].is_i64(), "{}", total());
+    assert!((3000..=3600).contains(&metric("expiry_seconds").expect("an expiry")));
+    assert!(run_ok("group describe billing").stderr.contains("its oldest unread record expires in "));
+
+    run_ok("topic trim orders --before 23 --yes");
+    let row = rows(&run_ok("group lag billing -O json")).remove(0);
+    assert_eq!(json!([row["lag"], row["lost"]]), json!([7, 20]));
+
+    run_ok("consume orders -g billing -e");
+    assert_eq!(json!([total()["lag"], total()["lost"], total()["expires_at_ms"]]), json!([0, 20, null]));
+    assert_eq!((metric("lost_records"), metric("expiry_seconds")), (Some(20), None));
+
+    let described = run_ok("group describe billing");
+    assert!(described.stdout.contains("LOST"), "{described:?}");
+    assert!(described.stderr.contains("has lost 20 records") && !described.stderr.contains("caught up"));
+    assert_eq!(run("group lag billing --max 100").code, 6);
+}
