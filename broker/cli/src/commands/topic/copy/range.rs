@@ -103,9 +103,12 @@ async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Fail
     let added_partition_start = if let Bound::Offset(offset) = job.spec.from { offset } else { 0 };
     let mut ranges = BTreeMap::new();
     for (partition, &(_, log_end)) in &watermarks {
-        let start =
-            finished.ranges.get(&partition.partition).map_or(added_partition_start, |copied| copied.end);
-        ranges.insert(partition.partition, Range::new(start, ends[partition].min(log_end)));
+        let copied = finished.ranges.get(&partition.partition);
+        let start = copied.map_or(added_partition_start, |copied| copied.end);
+        let mut range = Range::new(start, ends[partition].min(log_end));
+        // No later run reads the records that an earlier one has left out.
+        range.has_undecided = copied.is_some_and(|copied| copied.has_undecided);
+        ranges.insert(partition.partition, range);
     }
 
     // An added partition keeps its number only if the target has grown alike.
