@@ -387,6 +387,14 @@ fn a_filter_applies_to_encoded_records_with_decode() {
     let line = "topic copy orders refunds --where cents<0";
     let undecided = super::run_with(at, line, "");
     assert!(undecided.code == 1 && undecided.stderr.contains("--decode is needed"), "{undecided:?}");
+    let repeated = super::run_with(at, line, "");
+    assert!(repeated.code == 1 && repeated.stderr.contains("an earlier run left out"), "{repeated:?}");
+    // The records are undecided only for a range that includes them.
+    for (range, code) in [("@2026-02-14:1h", 7), ("@-1h:2h", 1)] {
+        let searched = super::run_with(at, &format!("search orders --where cents<0 -o {range}"), "");
+        assert_eq!(searched.code, code, "{searched:?}");
+    }
+
     succeed(at, &format!("{line} --decode"), "");
     assert_eq!(records_by(at, "refunds", "key")["null"], records_by(at, "orders", "key")["null"][1..]);
 }

@@ -165,6 +165,14 @@ fn a_match_in_an_aborted_transaction_is_pointed_out() {
     let search = || run("search undone --text bad --isolation read_uncommitted");
     eventually("the record is written", || search().code == 0);
     assert_ends(&search(), 0, "undone-0, offset 1 is in an open transaction");
+    assert_ends(
+        &run("search undone --text bad"),
+        1,
+        "offset 1: the open transaction at offset 1 holds it back",
+    );
+    assert_eq!(places("undone --text good"), "0:0");
+    assert_eq!(places("undone --first"), "0:0");
+    assert_eq!(places("undone -o @2026-02-14:1h"), "0:0");
 
     drop(producer);
     run_ok("transaction abort undoing --yes");

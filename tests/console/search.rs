@@ -111,6 +111,16 @@ fn records_of_aborted_and_open_transactions_are_marked() {
         assert_eq!(each(&found, "value"), json!([null, "open", "aborted", "committed", "plain"]));
         assert_eq!(each(&found, "transaction"), json!([null, "open", "aborted", "committed", null]));
     }
+
+    // The open transaction begins at offset 5, and holds back the plain record after it too.
+    let (found, page) = all(&broker.http, "t", json!({}));
+    assert_eq!(each(&found.into(), "value"), json!(["committed", "plain"]));
+    assert_eq!(each(&page["undecided"]["records"], "offset"), json!([6, 5]));
+    assert_eq!(each(&page["undecided"]["records"], "held_back"), json!([true, true]));
+    assert_eq!(all(&broker.http, "t", json!({"text": "plain"})).1["undecided"]["count"], 0);
+
+    let (_, tail) = all(&broker.http, "t", json!({"from": "stable"}));
+    assert_eq!(json!([tail["first"], tail["undecided"]["count"]]), json!(["0:5", 0]));
 }
 
 #[test]

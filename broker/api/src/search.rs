@@ -12,7 +12,8 @@ use serde_json::Value;
 pub struct SearchRequest {
     /// Search from old to new. The default is from new to old.
     pub forward: bool,
-    /// Where to begin, like `offset` for reading records. A backward search returns the records before it.
+    /// Where to begin, like `offset` for reading records, or `stable` for the last stable offset. A backward search
+    /// returns the records before it.
     pub from: Option<String>,
     /// Where to stop.
     pub until: Option<String>,
@@ -54,6 +55,13 @@ pub struct SearchRequest {
     // Left out unless it is set, because 0.3.0 rejects the field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub isolation: Option<String>,
+    /// Only records with this timestamp or a later one, in milliseconds since the Unix epoch.
+    // This field and the next are left out unless they are set, because 0.3.0 rejects them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from_ms: Option<i64>,
+    /// Only records with an earlier timestamp than this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until_ms: Option<i64>,
 }
 
 /// A page of a search, as a client reads it. The broker writes it from a type of its own, which serializes the records'
@@ -71,8 +79,8 @@ pub struct SearchPage {
     pub undecided: Option<Undecided>,
 }
 
-/// The records that the conditions could not be applied to, for example because they do not decode. They may or may
-/// not match.
+/// The records that may or may not belong to the result: the conditions could not be applied to them, for example
+/// because they do not decode, or an open transaction holds them back.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Undecided {
@@ -87,15 +95,22 @@ pub struct UndecidedRecord {
     pub partition: i32,
     pub offset: i64,
     pub reason: String,
+    /// Whether the record is at or after the last stable offset, so that a `read_committed` consumer waits for it.
+    pub held_back: bool,
 }
 
 impl Undecided {
     const MAX_NAMED: usize = 10;
 
+    /// Adds a record that the conditions cannot be applied to.
     pub fn add(&mut self, partition: i32, offset: i64, reason: String) {
+        self.push(UndecidedRecord { partition, offset, reason, held_back: false });
+    }
+
+    pub fn push(&mut self, record: UndecidedRecord) {
         self.count += 1;
         if self.records.len() < Self::MAX_NAMED {
-            self.records.push(UndecidedRecord { partition, offset, reason });
+            self.records.push(record);
         }
     }
 

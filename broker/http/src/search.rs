@@ -1,5 +1,7 @@
 //! The endpoint that pages through a topic in either direction, and searches it.
 
+use std::ops::Bound;
+
 use alluvium_api::search::{SearchRequest, TransactionOutcome, Undecided};
 use alluvium_formats::records::matcher::{IgnoreCase, Matcher};
 use alluvium_service::{
@@ -83,6 +85,10 @@ async fn search_records(
         from: request.from,
         until: request.until,
         partition: request.partition,
+        timestamps: (
+            request.from_ms.map_or(Bound::Unbounded, Bound::Included),
+            request.until_ms.map_or(Bound::Unbounded, Bound::Excluded),
+        ),
         limit: request.limit.unwrap_or(DEFAULT_LIMIT),
     };
     let page = search::search(&user, &topic, &search).await?;

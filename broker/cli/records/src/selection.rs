@@ -129,10 +129,21 @@ pub fn undecided_total(topic: &str, count: u64) -> Option<Failure> {
 /// Names the first undecided records of a topic, and counts them all.
 pub fn undecided_failures(topic: &str, undecided: &Undecided) -> Vec<Failure> {
     let named = undecided.records.iter().map(|record| {
-        let UndecidedRecord { partition, offset, reason } = record;
-        undecided_record(topic, *partition, *offset, reason)
+        let UndecidedRecord { partition, offset, reason, held_back } = record;
+        let failure = undecided_record(topic, *partition, *offset, reason);
+        if *held_back {
+            failure.with_message(format!("{topic}-{partition}, offset {offset}: {reason}"))
+        } else {
+            failure
+        }
     });
-    named.chain(undecided_total(topic, undecided.count)).collect()
+
+    let mut total = undecided_total(topic, undecided.count);
+    if undecided.records.iter().all(|record| record.held_back) {
+        let hint = "search again once the transaction has ended, or with --isolation read_uncommitted";
+        total = total.map(|failure| failure.hint(hint));
+    }
+    named.chain(total).collect()
 }
 
 /// Where a bounded read stops. Timestamps may be out of order, so a range that ends at a time is read to the end of the

@@ -104,7 +104,7 @@ export function exportRecords(topic, request, shown) {
     }
     download(`${topic}.${format}`, lines);
     const [first] = undecided.records;
-    const incomplete = first && `. The export is incomplete: the search could not be applied to ${plural(undecided.count, "record")}, such as offset ${first.offset} of partition ${first.partition}`;
+    const incomplete = first && `. The export is incomplete: it leaves out ${plural(undecided.count, "record")} that may match, such as offset ${first.offset} of partition ${first.partition}`;
     const notes = [omitted > 0 && `, without ${count(omitted)} from aborted or pending transactions`, incomplete, isCut && ". That is the limit: use alluvium consume for the rest"];
     return `Exported ${plural(exported, "record")}${notes.filter(Boolean).join("")}.`;
   });

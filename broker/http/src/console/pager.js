@@ -8,7 +8,7 @@ import { failure } from "./live.js";
 /** @import { Child, LogRecord, Page, SearchPage } from "./types.js" */
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Request The body of a search request. */
 
-/** @typedef {SearchPage["undecided"]} Undecided The records that the conditions could not be applied to. */
+/** @typedef {SearchPage["undecided"]} Undecided The records that the conditions could not be applied to, or that an open transaction holds back. */
 
 export const PAGE_RECORDS = 50;
 const NAMED_RECORDS = 3;
@@ -46,7 +46,7 @@ export const unavailableNotice = (partitions) =>
 /** @param {Undecided} undecided */
 export const undecidedNotice = (undecided) =>
   undecided.count > 0 && notice("warn",
-    h("strong", {}, `Incomplete: the search could not be applied to ${plural(undecided.count, "record")}.`),
+    h("strong", {}, `Incomplete: the result leaves out ${plural(undecided.count, "record")} that may match.`),
     undecided.records.slice(0, NAMED_RECORDS).map(({ partition, offset, reason }) => ` Partition ${partition}, offset ${offset}: ${printable(reason)}.`));
 
 /**

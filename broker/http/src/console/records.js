@@ -83,7 +83,9 @@ function tail(page, request) {
   /** @param {AbortSignal} signal */
   async function load(signal) {
     if (isPaused) return;
-    const body = { ...request, decode: true, forward: false, from: null, until: [...ends.values()].join(",") || null, limit: LIVE_RECORDS };
+    // Like a consumer, the tail waits at an open transaction, and so gets the records behind it once it ends.
+    const from = request.isolation === "read_uncommitted" ? null : "stable";
+    const body = { ...request, decode: true, forward: false, from, until: [...ends.values()].join(",") || null, limit: LIVE_RECORDS };
     /** @type {SearchPage} */
     const found = await read(path`topics/${page.name}/search`, { method: "POST", body, signal });
     if (ends.size) [arrived, isBehind] = [arrived + found.scanned + found.remaining, found.remaining > 0];

@@ -52,6 +52,8 @@ pub(super) struct Pages {
     /// The fields that all requests share.
     conditions: SearchRequest,
     range: OffsetSpec,
+    /// Whether only the first match of each partition matters.
+    wants_first_only: bool,
     /// How long to wait for a partition that is unavailable.
     patience: Duration,
     /// The offsets that are left, by partition. No range is empty.
@@ -88,6 +90,7 @@ impl Pages {
             topic,
             conditions,
             range,
+            wants_first_only: arguments.first || arguments.first_per_partition,
             patience: Duration::from_millis(context.settings.timeout_ms),
             unsearched: BTreeMap::new(),
             total: 0,
@@ -166,19 +169,16 @@ impl Pages {
         let starts = self.cursor(|offsets| offsets.start);
         let ends = self.cursor(|offsets| offsets.end);
         let (from, until) = if self.conditions.forward { (starts, ends) } else { (ends, starts) };
-        let body = SearchRequest {
+        let mut body = SearchRequest {
             from: Some(from),
             until: Some(until),
             limit: Some(limit as usize),
             ..self.conditions.clone()
         };
 
-        // A page that lacks a partition is repeated, because that partition's matches would otherwise come out of order.
-        let deadline = Instant::now() + self.patience;
-        let mut page = self.fetch_page(&body).await?;
-        while !page.unavailable.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(BACKOFF).await;
-            page = self.fetch_page(&body).await?;
+        let mut page = self.fetch_complete_page(&body).await?;
+        if self.exclude_irrelevant(&mut body, &page) {
+            page = self.fetch_complete_page(&body).await?;
         }
 
         self.advance(&page)?;
@@ -202,7 +202,35 @@ impl Pages {
         Ok(matches)
     }
 
-    /// Applies the conditions that the broker's search does not have.
+    /// Narrows the request if its page may have counted undecided records that are outside the time range, or after a
+    /// first match. Returns whether it has. The times are not sent at once, because a broker of 0.3.0 rejects them.
+    fn exclude_irrelevant(&mut self, body: &mut SearchRequest, page: &SearchPage) -> bool {
+        if page.undecided.as_ref().is_none_or(|undecided| undecided.count == 0) {
+            return false;
+        }
+
+        let times = self.range.times();
+        let lacks_times = (body.from_ms, body.until_ms) != times;
+        (body.from_ms, body.until_ms) = times;
+        (self.conditions.from_ms, self.conditions.until_ms) = times;
+        if self.wants_first_only {
+            body.limit = Some(1);
+        }
+        lacks_times || (self.wants_first_only && !page.records.is_empty())
+    }
+
+    /// Repeats a page that lacks a partition, because that partition's matches would otherwise come out of order.
+    async fn fetch_complete_page(&self, body: &SearchRequest) -> Result<SearchPage, Failure> {
+        let deadline = Instant::now() + self.patience;
+        let mut page = self.fetch_page(body).await?;
+        while !page.unavailable.is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(BACKOFF).await;
+            page = self.fetch_page(body).await?;
+        }
+        Ok(page)
+    }
+
+    /// Applies the conditions that the broker's search may not have.
     fn wants(&self, found: &Found) -> bool {
         let is_hidden = found.uncommitted.is_some() && self.conditions.isolation.is_none();
         TimeRange::of(&self.range).contains(found.record.timestamp) && !is_hidden

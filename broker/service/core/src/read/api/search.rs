@@ -7,12 +7,12 @@ mod scan;
 
 use std::{
     collections::{BTreeSet, BinaryHeap},
-    ops::Range,
+    ops::{self, Range},
     sync::Arc,
     time::Duration,
 };
 
-use alluvium_api::search::Undecided;
+use alluvium_api::search::{Undecided, UndecidedRecord};
 use alluvium_formats::{
     offset_spec::Bound,
     records::{json::ConsumedRecord, matcher::Matcher},
@@ -46,18 +46,26 @@ const CONCURRENT_SCANS: usize = 8;
 const LEADER_WAIT: Duration = Duration::from_millis(1200);
 /// In a cursor, follows the index of a partition that was unavailable when the search began.
 const NO_POSITION: &str = ":?";
+/// As `from`, the last stable offset, up to which a `read_committed` consumer reads.
+const STABLE: &str = "stable";
+const ALL_TIMESTAMPS: Timestamps = (ops::Bound::Unbounded, ops::Bound::Unbounded);
+
+/// A range of milliseconds since the Unix epoch.
+pub type Timestamps = (ops::Bound<i64>, ops::Bound<i64>);
 
 pub struct Search {
     pub is_backward: bool,
-    /// Where to begin, in the syntax of `locate`. A backward search returns the records before this position.
+    /// Where to begin, in the syntax of `locate`, or `stable`. A backward search returns the records before this position.
     pub from: Option<String>,
     /// Where to stop.
     pub until: Option<String>,
     pub partition: Option<i32>,
+    /// Records with other timestamps are neither matches nor undecided.
+    pub timestamps: Timestamps,
     pub matcher: Arc<Matcher>,
     /// If set, keys and values that name a schema are matched as JSON, and returned as JSON text in this style.
     pub decodes: Option<JsonStyle>,
-    /// Whether the records of open and aborted transactions are left out.
+    /// Whether aborted records are left out, and matches from the last stable offset on are undecided.
     pub reads_committed: bool,
     pub limit: usize,
 }
@@ -87,7 +95,7 @@ pub struct Found {
     /// offset and timestamp are known.
     pub bytes: Option<usize>,
     pub transaction: Option<Outcome>,
-    /// Why the conditions cannot be applied to the record. A page counts such a record, and does not return it.
+    /// Why the record is undecided. A page counts such a record, and does not return it.
     doubt: Option<String>,
 }
 
@@ -187,7 +195,11 @@ async fn merge(
     {
         if let Some(found) = scans[at].found.pop_front() {
             match found.doubt {
-                Some(reason) => undecided.add(found.record.partition, found.record.offset, reason),
+                Some(reason) => {
+                    let ConsumedRecord { partition, offset, .. } = found.record;
+                    let held_back = scans[at].holds_back(offset, search);
+                    undecided.push(UndecidedRecord { partition, offset, reason, held_back });
+                }
                 None => records.push(found),
             }
             if let Some(turn) = Turn::of(scans, at, search) {
@@ -279,7 +291,9 @@ struct SearchRange {
 /// Finds each partition's range. Unlike `locate`, it does not wait for a partition that has no leader.
 async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened, ServiceError> {
     let (begin, end) = if search.is_backward { ("end", "start") } else { ("start", "end") };
-    let (from, unpositioned) = parse_cursor(caller, topic, search.from.as_deref().unwrap_or(begin))?;
+    let from = search.from.as_deref().unwrap_or(begin);
+    let is_from_stable = from == STABLE;
+    let (from, unpositioned) = parse_cursor(caller, topic, if is_from_stable { "end" } else { from })?;
     let (until, _) = parse_cursor(caller, topic, search.until.as_deref().unwrap_or(end))?;
 
     let mut indexes = match search.partition {
@@ -327,11 +341,13 @@ async fn open(caller: &Caller, topic: &Topic, search: &Search) -> Result<Opened,
                 Some(offset.min(end).max(start))
             };
 
-            let from = resolve(&from, &from_time)?;
+            let last_stable = *stable.get(&index)?;
+            let from =
+                if is_from_stable { last_stable.min(end).max(start) } else { resolve(&from, &from_time)? };
             let until = resolve(&until, &until_time)?;
             Some(SearchRange {
                 unread: if search.is_backward { until.min(from)..from } else { from..until.max(from) },
-                last_stable: *stable.get(&index)?,
+                last_stable,
                 preceding: (near - from).abs(),
             })
         };

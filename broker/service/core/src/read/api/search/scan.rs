@@ -5,7 +5,7 @@
 
 use std::{
     collections::VecDeque,
-    ops::{ControlFlow, Range},
+    ops::{ControlFlow, Range, RangeBounds},
     sync::Arc,
     time::Duration,
 };
@@ -18,7 +18,7 @@ use log_store::{LeaderEpoch, RecordBatch, batch::record::Record};
 use replication::metadata::access::Quota;
 use tokio::time::Instant;
 
-use super::{Found, MAX_LIMIT, Outcome, Search};
+use super::{ALL_TIMESTAMPS, Found, MAX_LIMIT, Outcome, Search};
 use crate::{
     access::byte_rate::charge,
     caller::{Caller, START, only},
@@ -122,6 +122,11 @@ impl Scan {
         remaining.max(0)
     }
 
+    /// Whether a consumer with the search's isolation level has to wait for a transaction before it gets this offset.
+    pub(super) fn holds_back(&self, offset: i64, search: &Search) -> bool {
+        search.reads_committed && offset >= self.last_stable
+    }
+
     /// The scan with the highest priority goes next. `None` if this one has finished.
     pub(super) fn priority(&self, search: &Search) -> Option<i64> {
         if self.found.is_empty() && (self.unread.is_empty() || self.is_unavailable) {
@@ -223,8 +228,7 @@ impl Scan {
                     (true, true) => Outcome::Committed,
                     (true, false) => Outcome::Aborted,
                 });
-                if search.reads_committed && transaction.is_some_and(|outcome| outcome != Outcome::Committed)
-                {
+                if search.reads_committed && transaction == Some(Outcome::Aborted) {
                     continue;
                 }
 
@@ -255,7 +259,8 @@ impl Scan {
 
     /// How many offsets the next chunk aims for.
     fn next_span(&self, search: &Search) -> i64 {
-        let wanted = if search.matcher.is_empty() { self.capacity as i64 } else { i64::MAX };
+        let matches_all = search.matcher.is_empty() && search.timestamps == ALL_TIMESTAMPS;
+        let wanted = if matches_all { self.capacity as i64 } else { i64::MAX };
         let growth_limit = self.last_chunk.offsets.saturating_mul(MAX_SPAN_GROWTH);
         let size_limit = (CHUNK_BYTES / self.last_chunk.bytes_per_offset) as i64;
         wanted.min(growth_limit).min(size_limit).max(1)
@@ -282,6 +287,10 @@ impl Scan {
                 chunk.timestamp = Some(timestamp);
             }
 
+            if !search.timestamps.contains(&timestamp) {
+                return ControlFlow::Continue(());
+            }
+
             // A record that is too large to decompress always counts as a match.
             let found = match (record, &mut decoded) {
                 (Ok(_), Some(matches)) => matches.pop_front_if(|next| next.record.offset == offset),
@@ -291,7 +300,11 @@ impl Scan {
                 },
                 _ => Some(preview(origin, record)),
             };
-            let Some(found) = found else { return ControlFlow::Continue(()) };
+            let Some(mut found) = found else { return ControlFlow::Continue(()) };
+            if self.holds_back(offset, search) {
+                let reason = format!("the open transaction at offset {} holds it back", self.last_stable);
+                found = Found { doubt: Some(reason), ..without_content(origin, offset, timestamp) };
+            }
 
             chunk.has_overflowed |= self.found.len() == self.capacity;
             if search.is_backward {
@@ -393,12 +406,17 @@ async fn decoded_matches(
     let topic = Arc::clone(topic);
     let matcher = Arc::clone(&search.matcher);
     let is_backward = search.is_backward;
+    let timestamps = search.timestamps;
 
     let step = move |matches: &mut VecDeque<Found>,
                      stored: Record<'_>,
                      decoded: Record<'_>,
                      notes: Notes,
                      decoder: &Decoder| {
+        if !timestamps.contains(&stored.timestamp) {
+            return ControlFlow::Continue(());
+        }
+
         let origin = Origin { topic: &topic, partition, transaction };
         let parts = [decoded.key, decoded.value];
         let found = match decoder.judge_decoded(&matcher, stored.into(), stored.headers, parts, &notes) {
