@@ -20,7 +20,7 @@ use self::{
 };
 use crate::{
     mirrors::site::Site,
-    support::{broker::Broker, machine::heavy_test, peer::Connection, seed::seed, wait::poll},
+    support::{broker::Broker, http::ok, machine::heavy_test, peer::Connection, seed::seed, wait::poll},
 };
 
 /// Each `Ending` occurs twice with compaction, and twice without.
@@ -28,6 +28,7 @@ const ROUNDS: usize = 12;
 const GROUPS: usize = 6;
 const FILTERS: usize = 2;
 const SKIPS: usize = 4;
+const INCOMPLETE: i32 = 1;
 const NO_MATCH: i32 = 7;
 
 /// Why a consumer does not get an offset.
@@ -59,7 +60,8 @@ fn lag_search_and_skip_agree_with_a_consumer_of_random_logs() {
         "--set=transaction.state.log.num.partitions=1",
         "--set=log.cleaner.backoff.ms=50",
     ]);
-    let site = Site::at(&broker.bootstrap);
+    let mut site = Site::at(&broker.bootstrap);
+    site.urls = vec![broker.http.clone()];
 
     let mut findings = Findings::default();
     for round in 0..ROUNDS {
@@ -112,7 +114,7 @@ fn play(
 
     let groups = log.commit_groups("early", dice);
     assert_eq!(log.check_lag(&groups), [0; GROUPS], "{topic} has lost nothing");
-    log.check_searches(&writer.plain, dice);
+    log.check_searches(&writer.records, dice);
     log.check_skips(dice);
     if ending == Ending::OpenUntilTrim {
         writer.end_lasting(dice.one_in(2));
@@ -142,7 +144,7 @@ fn play(
     let groups = log.commit_groups("late", dice);
     let offsets: Vec<i64> = groups.iter().map(|group| (log.start - group.committed).max(0)).collect();
     assert_eq!(log.check_lag(&groups), offsets, "{groups:?}");
-    log.check_searches(&writer.plain, dice);
+    log.check_searches(&writer.records, dice);
     log.check_skips(dice);
 }
 
@@ -226,24 +228,35 @@ impl Log<'_> {
         rows.iter().map(|row| row["lost"].as_i64().expect("a known loss")).collect()
     }
 
-    /// A search finds what the consumer gets. It does not wait for an open transaction, so it also finds the `plain`
-    /// records behind one, which the consumer gets however the transaction ends.
-    fn check_searches(&mut self, plain: &[Record], dice: &mut Dice) {
+    /// A search finds what the consumer gets. It counts the matches among the `written` records that an open
+    /// transaction holds back, and then fails as incomplete.
+    fn check_searches(&mut self, written: &[Record], dice: &mut Dice) {
         for _ in 0..FILTERS {
             let filter = Filter::random(dice);
             let all = self.consume(0);
             let from = if dice.one_in(2) { 0 } else { dice.below(all.high_watermark) };
-            let mut records = self.consume(from).records;
+            let records = self.consume(from).records;
             let held_back = from.max(all.last_stable)..;
-            records.extend(plain.iter().filter(|record| held_back.contains(&record.offset)).cloned());
 
             for (is_inverted, flag) in [(false, ""), (true, " --invert")] {
                 let matches = records.iter().filter(|record| filter.matches(record) != is_inverted);
                 let offsets: Vec<String> = matches.map(|record| format!("{},", record.offset)).collect();
-                let code = if offsets.is_empty() { NO_MATCH } else { 0 };
+                let waiting = written
+                    .iter()
+                    .filter(|record| {
+                        held_back.contains(&record.offset) && filter.matches(record) != is_inverted
+                    })
+                    .count();
+                let code = match (waiting, offsets.len()) {
+                    (0, 0) => NO_MATCH,
+                    (0, _) => 0,
+                    _ => INCOMPLETE,
+                };
 
                 let line = format!("search {} -o {from} {}{flag} -f %o,", self.topic, filter.flags());
                 let found = self.site.run(&line);
+                let count = format!("leaves out {waiting} record");
+                assert!(waiting == 0 || found.stderr.contains(&count), "{line}: {count}: {}", found.stderr);
                 assert_eq!(
                     (found.code, found.stdout),
                     (Some(code), offsets.concat()),
@@ -251,6 +264,29 @@ impl Log<'_> {
                     found.stderr
                 );
             }
+        }
+    }
+
+    /// The preview of a seek counts the records that it skips. An open transaction makes that an upper bound.
+    fn check_preview(&mut self, group: &str, to: i64, skipped: usize) {
+        if skipped == 0 {
+            return;
+        }
+        let Consumed { last_stable, high_watermark, .. } = self.consume(0);
+        let is_stable = last_stable == high_watermark;
+
+        let change = json!({"seek": {"group": group, "topic": self.topic, "offsets": {"0": to}}});
+        let preview =
+            || ok(&self.site.urls[0], "POST /v1/preview", json!({"changes": [change]}))["losses"][0].clone();
+        // A broker that runs out of time continues its count for the next request.
+        let loss = poll(|| Some(preview()).filter(|loss| !is_stable || loss["upper_bound"] != true))
+            .unwrap_or_else(preview);
+
+        assert_eq!(loss["upper_bound"] == true, !is_stable, "{group} to {to}: {loss}");
+        if is_stable {
+            assert_eq!(loss["records"], skipped, "{group} to {to}: {loss}");
+        } else {
+            assert!(loss["records"].as_u64() >= Some(skipped as u64), "{group} to {to}: {loss}");
         }
     }
 
@@ -270,6 +306,8 @@ impl Log<'_> {
                 Some(next) => format!("{}-0 has offset {},", self.topic, next.offset),
                 None => format!("{}-0 has no record to skip", self.topic),
             };
+
+            self.check_preview(&group, to, passed.len());
 
             let ran = self.site.run(&format!("group seek {group} --to +{count} -O json"));
             let what = format!("{group}, +{count} from {committed}: {}{}", ran.stdout, ran.stderr);

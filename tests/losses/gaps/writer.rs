@@ -50,8 +50,8 @@ pub(super) struct Writer<'a> {
     producers: Vec<Transactional>,
     /// Indexed by offset.
     pub(super) slots: Vec<Slot>,
-    /// The records that belong to no transaction.
-    pub(super) plain: Vec<Record>,
+    /// All records that were written, whatever has become of them.
+    pub(super) records: Vec<Record>,
 }
 
 impl<'a> Writer<'a> {
@@ -72,7 +72,7 @@ impl<'a> Writer<'a> {
             coordinator: Wire::open(&bootstrap),
             producers: producers.collect(),
             slots: Vec::new(),
-            plain: Vec::new(),
+            records: Vec::new(),
         }
     }
 
@@ -169,10 +169,9 @@ impl<'a> Writer<'a> {
         self.slots.extend(records.iter().map(|_| producer.map_or(Slot::Committed, Slot::Open)));
         if let Some(index) = producer {
             self.producers[index].sequence += records.len() as i32;
-        } else {
-            let stored = |record: Record| Record { offset: reply.base_offset + record.offset, ..record };
-            self.plain.extend(records.into_iter().map(stored));
         }
+        let stored = |record: Record| Record { offset: reply.base_offset + record.offset, ..record };
+        self.records.extend(records.into_iter().map(stored));
     }
 
     /// Ends the producer's transaction if it has one. It waits for the marker, so that a seed determines its offset.

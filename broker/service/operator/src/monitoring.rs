@@ -14,7 +14,7 @@ pub mod api;
 pub(crate) mod calls;
 pub(crate) mod events;
 pub(crate) mod history;
-mod lag;
+pub(crate) mod lag;
 mod load;
 mod memory;
 mod rates;

@@ -4,7 +4,7 @@
 //! the `ages` of records, and the `losses` that a group has already moved past. Both are kept in memory.
 
 mod ages;
-mod count;
+pub(crate) mod count;
 mod losses;
 
 use std::{

@@ -8,7 +8,7 @@ use alluvium_service_core::{
     topics::api::find,
 };
 use alluvium_service_queues::queues::api as queues;
-use consumer_groups::assigned::Kind;
+use consumer_groups::assigned::{Kind, PartitionId};
 
 use super::{
     loss::{Effect, Loss},
@@ -17,6 +17,7 @@ use super::{
     settings::{Edits, is_rejected},
     topics,
 };
+use crate::monitoring::lag::count::records_in;
 
 /// Where a group is in one partition.
 #[derive(Clone, Copy)]
@@ -58,7 +59,24 @@ pub(super) async fn seek(
             );
         }
     }
-    measure(caller, group, topic, Effect::Skipped, Selection::All, affected).await
+
+    // A queue counts its unfinished records itself.
+    let is_counted = affected.values().any(|affected| affected.max_records.is_some());
+    let topic_id = find(caller, topic, false).await?.id();
+    let ranges: Vec<_> = affected
+        .iter()
+        .map(|(&index, affected)| (PartitionId { topic_id, index }, affected.offsets.clone()))
+        .collect();
+
+    let mut loss = measure(caller, group, topic, Effect::Skipped, Selection::All, affected).await?;
+    if !is_counted && loss.records > 0 {
+        // Markers, aborted records and the gaps of compaction have offsets, but are no records for the group.
+        match records_in(&caller.broker, &ranges).await {
+            Some(records) => loss.records = loss.records.min(records),
+            None => loss.is_upper_bound = true,
+        }
+    }
+    Ok(loss)
 }
 
 pub(super) async fn purge(caller: &Caller, group: &str, topic: &str) -> Result<Loss, ServiceError> {

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -127,6 +128,25 @@ pub(super) async fn at_leaders(
         }
     });
     join_all(calls).await.into_iter().flatten().collect()
+}
+
+/// How many records a consumer gets from these ranges of offsets. `None` if a leader cannot tell exactly.
+pub(crate) async fn records_in(broker: &Arc<Broker>, ranges: &[(PartitionId, Range<i64>)]) -> Option<u64> {
+    let query = |partition, offset| Query { partition, committed: Some(offset), is_queue: false };
+    let queries =
+        ranges.iter().flat_map(|(id, range)| [query(*id, range.start), query(*id, range.end)]).collect();
+    let counted = at_leaders(broker, queries, Effort::High).await;
+
+    let mut records = 0;
+    for (id, range) in ranges {
+        let from_start = counted.get(&query(*id, range.start))?.reading;
+        let from_end = counted.get(&query(*id, range.end))?.reading;
+        if from_start.is_upper_bound || from_end.is_upper_bound || from_start.log_end != from_end.log_end {
+            return None;
+        }
+        records += from_start.records - from_end.records;
+    }
+    u64::try_from(records).ok()
 }
 
 /// For leaders of 0.3.0, which tell only their offsets.
