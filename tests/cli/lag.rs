@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Broker, rows, run, run_ok, run_with, shared, topic};
 use crate::{
     conformance::{requests::create, transactions::Transactional},
+    mirrors::site::Site,
     support::{broker::http_get, http::ok, wait::eventually, wire::Wire},
 };
 
@@ -37,6 +38,60 @@ fn markers_and_aborted_records_are_not_lag() {
     run_ok("group seek lag-marked --topics lag-marked --to 7 --yes");
     run_ok("group lag lag-marked --max 0");
     assert_eq!(status("lag-marked"), "caught_up");
+}
+
+/// A commit after the deletion leaves the coordinator without an earlier measurement, as a restart does.
+#[test]
+fn an_unexamined_gap_is_a_loss_only_if_markers_cannot_explain_it() {
+    let site = Site::at(shared());
+    let mut wire = Wire::open(shared());
+    let id = create(&mut wire, "lag-quiet", 1, &[]);
+    let mut producer = Transactional::begin(&mut wire, "lag-quiet");
+    assert_eq!(producer.produce(&mut wire, 12, ("lag-quiet", id), "a"), 0);
+    assert_eq!(producer.end(&mut wire, 5, true), 0);
+    producer.ended(&mut wire);
+    eventually("the marker is written", || {
+        run("topic trim lag-quiet --before 2 --yes").code == 0 && {
+            site.commit("lag-quiet", "lag-quiet", 1);
+            column("lag-quiet", "possibly_lost") == json!([1])
+        }
+    });
+    assert_eq!(column("lag-quiet", "lost"), json!([0]));
+    run_ok("group lag lag-quiet --max 0");
+
+    create(&mut wire, "lag-plain", 1, &[]);
+    assert_eq!(run_with(shared(), "produce lag-plain", "a\nb\nc\n").code, 0);
+    run_ok("topic trim lag-plain --before 3 --yes");
+    site.commit("lag-plain", "lag-plain", 1);
+    assert_eq!(column("lag-plain", "lost_upper_bound"), json!([true]));
+    let checked = run("group lag lag-plain --max 100");
+    assert!(checked.code == 6 && checked.stderr.contains("has lost up to 2 records"), "{checked:?}");
+}
+
+#[test]
+fn offsets_compacted_under_an_earlier_policy_are_not_lag() {
+    let broker = Broker::ephemeral_with(&["--set=log.cleaner.backoff.ms=50"]);
+    let site = Site::at(&broker.bootstrap);
+    let produce =
+        |lines: &str| assert_eq!(run_with(&broker.bootstrap, "produce prices --key a", lines).code, 0);
+    let stored = || site.ok("consume prices -o start -e -f %o,").matches(',').count();
+
+    site.ok(
+        "topic create prices -p 1 -c cleanup.policy=compact -c segment.ms=50 -c min.cleanable.dirty.ratio=0",
+    );
+    produce(&"x\n".repeat(200));
+    eventually("the log is compacted", || {
+        // An append rolls the active segment once that is old enough.
+        produce("x\n");
+        stored() < 200
+    });
+
+    site.ok("topic config set prices cleanup.policy=delete --yes");
+    site.commit("pricing", "prices", 0);
+    eventually("the lag is what a consumer gets", || {
+        let mut printed: Value = serde_json::from_str(&site.ok("group lag pricing -O json")).expect("JSON");
+        printed["data"][0]["lag"].take() == stored()
+    });
 }
 
 #[test]

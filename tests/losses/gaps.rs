@@ -113,12 +113,12 @@ fn play(
     findings.gaps.extend(gaps);
 
     let groups = log.commit_groups("early", dice);
-    assert_eq!(log.check_lag(&groups), [0; GROUPS], "{topic} has lost nothing");
+    assert_eq!(log.check_lag(&groups), [Lost::default(); GROUPS], "{topic} has lost nothing");
     log.check_searches(&writer.records, dice);
     log.check_skips(dice);
     if ending == Ending::OpenUntilTrim {
         writer.end_lasting(dice.one_in(2));
-        assert_eq!(log.check_lag(&groups), [0; GROUPS], "{topic} has lost nothing");
+        assert_eq!(log.check_lag(&groups), [Lost::default(); GROUPS], "{topic} has lost nothing");
     }
 
     let before = log.consume(0);
@@ -127,11 +127,13 @@ fn play(
     findings.gaps.extend(log.gaps(&writer.slots));
 
     // The broker has examined these groups' records. With an open transaction, it may count the offsets instead.
-    for (group, lost) in groups.iter().zip(log.check_lag(&groups)) {
+    for (group, Lost { exact, offsets: unexamined }) in groups.iter().zip(log.check_lag(&groups)) {
+        let lost = exact + unexamined;
         let deleted = group.committed..log.start;
         let records = before.records.iter().filter(|record| deleted.contains(&record.offset)).count() as i64;
         let offsets = (deleted.end - deleted.start).max(0);
         assert!((records..=offsets).contains(&lost), "{group:?} lost {records} in {deleted:?}, not {lost}");
+        assert!(exact <= records, "{group:?} lost {records} in {deleted:?}, but {exact} is not marked");
 
         if lost == records && records < offsets {
             findings.exact_losses += 1;
@@ -142,7 +144,8 @@ fn play(
 
     // Nobody can tell what the deleted offsets held for groups that commit afterwards.
     let groups = log.commit_groups("late", dice);
-    let offsets: Vec<i64> = groups.iter().map(|group| (log.start - group.committed).max(0)).collect();
+    let unexamined = |group: &Group| Lost { exact: 0, offsets: (log.start - group.committed).max(0) };
+    let offsets: Vec<Lost> = groups.iter().map(unexamined).collect();
     assert_eq!(log.check_lag(&groups), offsets, "{groups:?}");
     log.check_searches(&writer.records, dice);
     log.check_skips(dice);
@@ -152,6 +155,21 @@ fn play(
 struct Group {
     name: String,
     committed: i64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Lost {
+    exact: i64,
+    /// What is marked as an upper bound, or as only possibly lost.
+    offsets: i64,
+}
+
+impl Lost {
+    fn of(row: &Value) -> Self {
+        let lost = row["lost"].as_i64().expect("a known loss");
+        let exact = if row["lost_upper_bound"] == true { 0 } else { lost };
+        Self { exact, offsets: lost - exact + row["possibly_lost"].as_i64().unwrap_or(0) }
+    }
 }
 
 /// A topic's only partition.
@@ -205,8 +223,8 @@ impl Log<'_> {
     }
 
     /// The lag is what the consumer gets. Each offset from an open transaction on adds one, and makes the lag an upper
-    /// bound. Returns each group's `lost`.
-    fn check_lag(&mut self, groups: &[Group]) -> Vec<i64> {
+    /// bound. Returns each group's loss.
+    fn check_lag(&mut self, groups: &[Group]) -> Vec<Lost> {
         let mut expected = Vec::new();
         for Group { name, committed } in groups {
             let Consumed { records, last_stable, high_watermark } = self.consume(*committed);
@@ -225,7 +243,7 @@ impl Log<'_> {
         let figures =
             |row: &Value| json!([row["group"], row["committed"], row["lag"], row["upper_bound"] == true]);
         assert_eq!(rows.iter().map(figures).collect::<Vec<_>>(), expected, "from offset {}", self.start);
-        rows.iter().map(|row| row["lost"].as_i64().expect("a known loss")).collect()
+        rows.iter().map(Lost::of).collect()
     }
 
     /// A search finds what the consumer gets. It counts the matches among the `written` records that an open

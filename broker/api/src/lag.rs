@@ -7,12 +7,14 @@
 //! The broker counts the records, and the CLI subtracts offsets where a cluster has no such endpoint. Either puts a
 //! [`Reading`] of each partition into this model. `trend` finds the direction of the lag, and `progress` the verdict.
 
+mod loss;
 mod progress;
 mod trend;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    loss::{Loss, MAX_TRAILING_MARKERS},
     progress::{Circumstances, Progress, REBALANCE_PERIOD_MS, Status},
     trend::{Direction, Step, TREND_PERIOD_MS, Trend},
 };
@@ -27,13 +29,15 @@ pub struct Reading {
     pub records: i64,
     /// Whether `records` includes offsets that may hold no record for the group.
     pub is_upper_bound: bool,
+    /// How many deleted offsets in a row may have held only markers.
+    pub max_markers: i64,
 }
 
 impl Reading {
     /// Takes every offset for a record.
     pub fn from_offsets(committed: Option<i64>, log_start: i64, log_end: i64) -> Self {
         let records = (log_end - committed.unwrap_or(log_start).max(log_start)).max(0);
-        Self { log_start, log_end, records, is_upper_bound: records > 0 }
+        Self { log_start, log_end, records, is_upper_bound: records > 0, max_markers: MAX_TRAILING_MARKERS }
     }
 
     /// Without a commit, the consumer's `auto.offset.reset` decides what it reads, unless there is nothing to read.
@@ -44,6 +48,13 @@ impl Reading {
     /// The offsets that were deleted ahead of the committed offset.
     pub fn lost(&self, committed: Option<i64>) -> i64 {
         committed.map_or(0, |committed| (self.log_start - committed).max(0))
+    }
+
+    /// The loss, as far as this reading alone can tell.
+    pub fn loss(&self, committed: Option<i64>) -> Loss {
+        let mut loss = Loss::default();
+        loss.add_offsets(self.lost(committed), self.max_markers);
+        loss
     }
 }
 
@@ -81,6 +92,10 @@ pub struct PartitionLag {
     /// The records that were deleted before the group read them. They count until an hour after it has moved past them.
     /// Null if the leader is unavailable.
     pub lost: Option<i64>,
+    /// Whether `lost` includes offsets that were not examined.
+    pub lost_upper_bound: bool,
+    /// The deleted offsets that `lost` omits, because they are few enough to have held only transaction markers.
+    pub possibly_lost: i64,
     /// A lower bound on the age of the oldest unread record; null if it is unknown.
     pub behind_ms: Option<i64>,
     /// When the oldest unread record exceeds `retention.ms`, in milliseconds since the Unix epoch. Null if there is no
@@ -96,19 +111,31 @@ impl PartitionLag {
     /// `reading` is `None` if the leader is unavailable.
     pub fn new(topic: &str, partition: i32, committed: Option<i64>, reading: Option<Reading>) -> Self {
         let lag = reading.and_then(|reading| reading.lag(committed));
-        Self {
+        let mut partition = Self {
             topic: topic.to_owned(),
             partition,
             committed,
             log_end: reading.map(|reading| reading.log_end),
             lag,
             upper_bound: lag.is_some() && reading.is_some_and(|reading| reading.is_upper_bound),
-            lost: reading.map(|reading| reading.lost(committed)),
+            lost: None,
+            lost_upper_bound: false,
+            possibly_lost: 0,
             behind_ms: (lag == Some(0)).then_some(0),
             expires_at_ms: None,
             paused: false,
             reader: None,
+        };
+        if let Some(reading) = reading {
+            partition.set_loss(reading.loss(committed));
         }
+        partition
+    }
+
+    pub fn set_loss(&mut self, loss: Loss) {
+        self.lost = Some(loss.records);
+        self.lost_upper_bound = loss.is_upper_bound;
+        self.possibly_lost = loss.possible;
     }
 
     pub fn set_reader(&mut self, client_id: &str, host: &str) {
@@ -127,6 +154,10 @@ pub struct TotalLag {
     pub upper_bound: bool,
     /// The sum over the partitions whose leader is available.
     pub lost: i64,
+    /// Whether the loss of a partition is an upper bound.
+    pub lost_upper_bound: bool,
+    /// The sum over the partitions whose leader is available.
+    pub possibly_lost: i64,
     /// The partitions that have records but no committed offset.
     pub uncommitted: usize,
     /// The partitions whose leader is unavailable.
@@ -144,6 +175,8 @@ impl TotalLag {
             known_lag: 0,
             upper_bound: false,
             lost: 0,
+            lost_upper_bound: false,
+            possibly_lost: 0,
             uncommitted: 0,
             unavailable: 0,
             behind_ms: None,
@@ -158,6 +191,8 @@ impl TotalLag {
             }
             total.upper_bound |= partition.upper_bound;
             total.lost = total.lost.saturating_add(partition.lost.unwrap_or(0));
+            total.lost_upper_bound |= partition.lost_upper_bound;
+            total.possibly_lost = total.possibly_lost.saturating_add(partition.possibly_lost);
             total.behind_ms = total.behind_ms.max(partition.behind_ms);
             total.expires_at_ms = total.expires_at_ms.into_iter().chain(partition.expires_at_ms).min();
         }

@@ -90,6 +90,16 @@ impl Partition {
         Ok(Some(ended.into_iter().map(AbortedTransaction::from).collect()))
     }
 
+    /// Whether compaction has reached `range`, an aborted transaction overlaps it, or the log cannot tell. The offsets in
+    /// `range` must already be applied. May block on disk I/O.
+    pub fn may_have_gaps(&self, range: Range<i64>) -> bool {
+        let Some(log) = self.open_log() else { return true };
+        if log.cleaned_upto() > range.start {
+            return true;
+        }
+        !matches!(self.ended_in(range, Waiting::ForDisk), Ok(Some(aborted)) if aborted.is_empty())
+    }
+
     /// Like `Partition::aborted_in`, but includes each abort marker's offset.
     pub(crate) fn ended_in(
         &self,

@@ -109,6 +109,7 @@ async fn read_committed_fetches_list_aborted_transactions() {
         let (node, orders) = running.take().unwrap();
         assert_eq!(aborted(&orders, 0), [(PRODUCER, 0), (PRODUCER, 4)], "round {round}");
         assert_eq!(aborted(&orders, 4), [(PRODUCER, 4)], "round {round}");
+        assert!(orders.may_have_gaps(4..7) && !orders.may_have_gaps(7..7), "round {round}");
         node.shutdown().await;
         drop((node, orders));
         if round % 2 == 1 {

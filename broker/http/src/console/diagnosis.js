@@ -40,6 +40,7 @@ function verdict({ total, progress }) {
 
 /** @param {GroupLag} lag */
 export const diagnosis = (lag) => [
-  lag.total.lost > 0 && say("bad", `It has lost ${plural(lag.total.lost, "record")}.`, "They were deleted before it read them."),
+  lag.total.lost > 0 && say("bad", `It has lost ${lag.total.lost_upper_bound ? "up to " : ""}${plural(lag.total.lost, "record")}.`, "They were deleted before it read them."),
+  lag.total.possibly_lost > 0 && say("plain", `It had not reached ${plural(lag.total.possibly_lost, "deleted offset")}.`, "So few may have held only transaction markers."),
   verdict(lag),
 ];

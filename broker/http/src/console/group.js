@@ -32,6 +32,9 @@ function lagText({ lag, known_lag: known, upper_bound: isUpperBound }) {
   return `${isUpperBound ? "≤ " : ""}${count(lag)}`;
 }
 
+/** @param {{ lost?: number | null, lost_upper_bound?: boolean }} figures */
+const lostText = ({ lost, lost_upper_bound: isUpperBound }) => (isUpperBound ? `≤ ${count(lost)}` : count(lost));
+
 /** @typedef {Omit<Group["partitions"][0], "offset"> & { offset: number | null } & Partial<GroupLag["partitions"][0]>} Row */
 
 /** @typedef {{ group: Group, lag: GroupLag | null, queue: Queue | null, pause: PauseStatus | null }} Described */
@@ -63,7 +66,7 @@ function summary(name, group, lag, queue, history) {
   if (lag) {
     const { behind_ms: behind, lost } = lag.total;
     const age = behind == null ? NONE : behind < 1000 ? "< 1 s" : `≥ ${duration(Math.floor(behind / 1000) * 1000)}`;
-    return figures({ State: status, Members: count(members.length), Lag: lagText(lag.total), ...(lost > 0 && { Lost: count(lost) }), Behind: age, Protocol: kind });
+    return figures({ State: status, Members: count(members.length), Lag: lagText(lag.total), ...(lost > 0 && { Lost: lostText(lag.total) }), Behind: age, Protocol: kind });
   }
   return figures({
     ...(queue && { Kind: kindOf(queue) }),
@@ -123,7 +126,7 @@ function partitionColumns({ kind, members }, partitions) {
     isQueue && { title: "In flight", style: "number", cell: (it) => count(it.counts?.in_flight) },
     isQueue && { title: "Delayed", style: "number", cell: (it) => count(it.counts?.delayed) },
     { title: isQueue ? "Backlog" : "Lag", style: "number", cell: (it) => lagCell(it, most) },
-    partitions.some((it) => it.lost) && { title: "Lost", style: "number", cell: (it) => count(it.lost) },
+    partitions.some((it) => it.lost) && { title: "Lost", style: "number", cell: (it) => lostText(it) },
   ];
 }
 

@@ -28,12 +28,12 @@ async function compareLag({ page, open }, cli, group, expected) {
   assert.deepEqual(partitions.map(({ lag, lost }) => ({ lag, lost })), expected, group);
   const total = cli("group", "lag").find((row) => row.group === group);
   const totalLag = total.lag === null ? `≥ ${total.known_lag}` : String(total.lag);
-  const lostCell = (lost) => (total.lost ? String(lost) : null);
+  const lostCell = (row) => (total.lost ? `${row.lost_upper_bound ? "≤ " : ""}${row.lost}` : null);
 
   await open(`groups/${group}`);
-  await becomes(() => figures(page, ["Lag", "Lost"]), [totalLag, lostCell(total.lost)]);
+  await becomes(() => figures(page, ["Lag", "Lost"]), [totalLag, lostCell(total)]);
   await becomes(() => cells(page, "Partitions", ["Partition", "Committed offset", "Lag", "Lost"]),
-    partitions.map((row) => [`${row.topic}-${row.partition}`, String(row.committed ?? "–"), String(row.lag ?? "Not committed"), lostCell(row.lost)]));
+    partitions.map((row) => [`${row.topic}-${row.partition}`, String(row.committed ?? "–"), String(row.lag ?? "Not committed"), lostCell(row)]));
 
   await open("groups");
   await becomes(async () => (await cells(page, "Groups", ["Group", "Lag"])).find(([name]) => name === group), [group, totalLag]);

@@ -13,12 +13,14 @@ pub(super) fn add_lag(row: &mut Value, lag: &PartitionLag, terminal: &Terminal) 
     row["partition"] = json!(lag.partition);
     row["committed"] = json!(lag.committed);
     row["log_end"] = json!(lag.log_end);
-    add_figures(row, lag.lag, lag.lost, lag.upper_bound, terminal);
+    add_figures(row, lag.lag, lag.upper_bound);
+    add_loss(row, lag.lost, lag.lost_upper_bound, lag.possibly_lost, terminal);
 }
 
 /// Adds the lag of several partitions to a row.
 pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) {
-    add_figures(row, total.lag, Some(total.lost), total.upper_bound, terminal);
+    add_figures(row, total.lag, total.upper_bound);
+    add_loss(row, Some(total.lost), total.lost_upper_bound, total.possibly_lost, terminal);
     if total.lag.is_none() {
         row["known_lag"] = json!(total.known_lag);
         if terminal.is_table() {
@@ -31,20 +33,26 @@ pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) 
     }
 }
 
-fn add_figures(
-    row: &mut Value,
-    lag: Option<i64>,
-    lost: Option<i64>,
-    is_upper_bound: bool,
-    terminal: &Terminal,
-) {
+fn add_figures(row: &mut Value, lag: Option<i64>, is_upper_bound: bool) {
     row["lag"] = json!(lag);
-    row["lost"] = json!(lost);
     if is_upper_bound {
         row["upper_bound"] = json!(true);
     }
-    if terminal.is_table() && lost.is_some_and(|lost| lost > 0) {
-        row["lost_cell"] = json!(lost);
+}
+
+fn add_loss(row: &mut Value, lost: Option<i64>, is_upper_bound: bool, possible: i64, terminal: &Terminal) {
+    row["lost"] = json!(lost);
+    if is_upper_bound {
+        row["lost_upper_bound"] = json!(true);
+    }
+    if possible > 0 {
+        row["possibly_lost"] = json!(possible);
+    }
+
+    if terminal.is_table()
+        && let Some(lost) = lost.filter(|lost| *lost > 0)
+    {
+        row["lost_cell"] = if is_upper_bound { json!(format!("up to {lost}")) } else { json!(lost) };
     }
 }
 
@@ -65,6 +73,10 @@ pub(super) fn explain(group: &str, lag: &GroupLag, now_ms: i64) -> Vec<String> {
     let GroupLag { total, progress, .. } = lag;
     let mut lines = vec![format!("group '{group}' {}", verdict(lag))];
     lines.extend(loss(group, total));
+    if total.possibly_lost > 0 {
+        let offsets = count_of(total.possibly_lost as usize, "deleted offset");
+        lines.push(format!("{offsets} that it had not reached may have held only transaction markers"));
+    }
 
     let mut figures = Vec::new();
     if total.known_lag > 0 {
@@ -96,7 +108,9 @@ pub(super) fn explain(group: &str, lag: &GroupLag, now_ms: i64) -> Vec<String> {
 
 pub(super) fn loss(group: &str, total: &TotalLag) -> Option<String> {
     let records = count_of(total.lost as usize, "record");
-    (total.lost > 0).then(|| format!("group '{group}' has lost {records}, deleted before it read them"))
+    let bound = if total.lost_upper_bound { "up to " } else { "" };
+    (total.lost > 0)
+        .then(|| format!("group '{group}' has lost {bound}{records}, deleted before it read them"))
 }
 
 /// The rest of a sentence that begins with the name of a group whose lag is unknown.

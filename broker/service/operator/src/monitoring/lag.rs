@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use alluvium_api::lag::{PartitionLag, REBALANCE_PERIOD_MS, Reading};
+use alluvium_api::lag::{Loss, PartitionLag, REBALANCE_PERIOD_MS, Reading};
 use alluvium_security::Principal;
 use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
@@ -53,7 +53,7 @@ struct Remembered {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Figures {
     pub(super) reading: Reading,
-    pub(super) lost: i64,
+    pub(super) loss: Loss,
     /// A lower bound on the age of the oldest unread record.
     pub(super) behind_ms: i64,
     pub(super) expires_at_ms: Option<i64>,
@@ -62,7 +62,7 @@ pub(super) struct Figures {
 impl Figures {
     pub(super) fn add_to(&self, partition: &mut PartitionLag) {
         if partition.committed.is_some() {
-            partition.lost = Some(self.lost);
+            partition.set_loss(self.loss);
             partition.behind_ms = Some(self.behind_ms);
             partition.expires_at_ms = self.expires_at_ms;
         }
@@ -108,12 +108,12 @@ impl Remembered {
         let Unread { reading, appended_ms, retained_from_ms } = unread;
         self.ages.note_end(query.partition, reading.log_end, now_ms);
 
-        let mut figures = Figures { reading, lost: 0, behind_ms: 0, expires_at_ms: None };
+        let mut figures = Figures { reading, loss: Loss::default(), behind_ms: 0, expires_at_ms: None };
         let Some(committed) = query.committed else { return figures };
         if !query.is_queue {
             let latest =
                 moment.offsets.get(&(Arc::clone(group), query.partition)).copied().unwrap_or(committed);
-            figures.lost = self.losses.note(group, query.partition, latest.max(committed), reading, now_ms);
+            figures.loss = self.losses.note(group, query.partition, latest.max(committed), reading, now_ms);
         }
         if reading.records == 0 {
             return figures;

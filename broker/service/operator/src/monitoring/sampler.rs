@@ -109,7 +109,7 @@ impl Committed {
             committed.sum = committed.sum.saturating_add(position.committed);
             committed.partitions += 1;
             committed.last_seek_ms = committed.last_seek_ms.max(position.seek_ms);
-            committed.lost = committed.lost.saturating_add(figures.map_or(0, |figures| figures.lost));
+            committed.lost = committed.lost.saturating_add(figures.map_or(0, |figures| figures.loss.records));
         }
         committed
     }

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use alluvium_api::lag::Reading;
+use alluvium_api::lag::{MAX_TRAILING_MARKERS, Reading};
+use alluvium_config::topic_names::TRANSACTION_STATE;
 use alluvium_formats::records;
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
@@ -183,12 +184,19 @@ impl Call for CountUnread {
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
         let mut counted = Vec::new();
         let mut backlogs = Vec::new();
+        let mut markers = HashMap::new();
         for query in self.queries {
             let Some(topic) = broker.partitions().topic_by_id(query.partition.topic_id) else { continue };
             let Ok(partition) = broker.partitions().replica(&topic, query.partition.index) else { continue };
             let Ok(offsets) = partition.offsets() else { continue };
 
-            let reading = Reading::from_offsets(query.committed, offsets.log_start, offsets.high_watermark);
+            let mut reading =
+                Reading::from_offsets(query.committed, offsets.log_start, offsets.high_watermark);
+            if reading.lost(query.committed) > 0 {
+                reading.max_markers =
+                    *markers.entry(query.partition).or_insert_with(|| max_markers(broker, &partition));
+            }
+
             let mut unread = Unread { reading, appended_ms: None, retained_from_ms: None };
             if query.committed.is_some() && reading.records > 0 {
                 let start = reading.log_end - reading.records;
@@ -280,7 +288,7 @@ async fn count_all(
             let is_dense = !*is_sparse.entry(backlog.id).or_insert_with(|| may_be_sparse(&backlog.partition));
 
             let mut count = Count { records: length, is_upper_bound: false };
-            if !is_dense || length <= ALWAYS_READ_OFFSETS {
+            if !is_dense || length <= ALWAYS_READ_OFFSETS || backlog.has_older_gaps() {
                 count = backlog.count(&mut tallies, &mut budget);
             }
             counts.push((backlog.place, count));
@@ -290,7 +298,16 @@ async fn count_all(
     run_cancellable(work).await
 }
 
-/// Whether the partition may have many offsets that hold no record for a consumer.
+/// See `Reading::max_markers`.
+fn max_markers(broker: &Broker, partition: &Partition) -> i64 {
+    if may_be_sparse(partition) {
+        return MAX_TRAILING_MARKERS;
+    }
+    // A producer usually expires before its last marker does. Only a cluster without transactions has had none.
+    i64::from(broker.partitions().topic(TRANSACTION_STATE).is_some())
+}
+
+/// Whether the partition's settings or producers may cause many offsets that hold no record for a consumer.
 fn may_be_sparse(partition: &Partition) -> bool {
     if partition.is_compacted() || partition.producer_count() > MAX_SEARCHED_PRODUCERS {
         return true;
@@ -302,6 +319,11 @@ fn may_be_sparse(partition: &Partition) -> bool {
 }
 
 impl Backlog {
+    /// Whether an earlier `cleanup.policy` or an expired producer may have left gaps.
+    fn has_older_gaps(&self) -> bool {
+        self.partition.may_have_gaps(self.start..self.offsets.high_watermark)
+    }
+
     fn count(&self, tallies: &mut Tallies, budget: &mut Budget) -> Count {
         let compacted_bytes = self.partition.compacted().map(|compacted| compacted.saved);
         let version = LogVersion { epoch: self.offsets.epoch, compacted_bytes };

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use alluvium_api::lag::Reading;
+use alluvium_api::lag::{Loss, Reading};
 use consumer_groups::assigned::PartitionId;
 
 /// A loss is reported for this long after the group has moved past it.
@@ -20,13 +20,13 @@ pub(super) struct Losses(HashMap<Key, Seen>);
 struct Seen {
     committed: i64,
     reading: Reading,
-    lost: i64,
+    loss: Loss,
     /// When the committed offset was last seen below the log start offset.
     overtaken_ms: i64,
 }
 
 impl Losses {
-    /// Adds a measurement, and returns the number of lost records.
+    /// Adds a measurement, and returns the loss so far.
     pub(super) fn note(
         &mut self,
         group: &Arc<str>,
@@ -34,23 +34,23 @@ impl Losses {
         committed: i64,
         reading: Reading,
         now_ms: i64,
-    ) -> i64 {
-        let first = Seen { committed, reading, lost: reading.lost(Some(committed)), overtaken_ms: now_ms };
+    ) -> Loss {
+        let first = Seen { committed, reading, loss: reading.loss(Some(committed)), overtaken_ms: now_ms };
         let seen = self.0.entry((Arc::clone(group), partition)).or_insert(first);
         // A concurrent measurement has overtaken this one.
         if reading.log_start < seen.reading.log_start {
-            return seen.lost;
+            return seen.loss;
         }
 
         if committed < reading.log_start {
-            seen.lost += seen.lost_since(committed, reading);
+            seen.add_deleted(committed, reading);
             seen.overtaken_ms = now_ms;
         } else if now_ms - seen.overtaken_ms > VISIBLE_MS {
-            seen.lost = 0;
+            seen.loss = Loss::default();
         }
         seen.committed = committed;
         seen.reading = reading;
-        seen.lost
+        seen.loss
     }
 
     pub(super) fn retain(&mut self, kept: &HashSet<Key>) {
@@ -59,16 +59,30 @@ impl Losses {
 }
 
 impl Seen {
-    /// The unread records that were deleted between this measurement and the next.
-    fn lost_since(&self, committed: i64, next: Reading) -> i64 {
-        let offsets = next.log_start - committed.max(self.reading.log_start);
-        if committed < self.committed || next.is_upper_bound {
-            return offsets;
+    /// Adds the unread records that were deleted between this measurement and the next.
+    fn add_deleted(&mut self, committed: i64, next: Reading) {
+        let last = self.reading;
+        let offsets = next.log_start - committed.max(last.log_start);
+        if committed < self.committed {
+            self.loss.add_offsets(offsets, next.max_markers);
+            return;
         }
 
-        // Some of those offsets may have held no record, such as the last marker of a group that had caught up.
-        let appended = next.log_end - self.reading.log_end;
-        (self.reading.records + appended - next.records).clamp(0, offsets)
+        let appended = next.log_end - last.log_end;
+        let had_no_gaps = last.records == last.log_end - self.committed.max(last.log_start);
+        if had_no_gaps && !last.is_upper_bound && next.log_start <= last.log_end {
+            self.loss.records += offsets;
+        } else if next.is_upper_bound {
+            self.loss.add_offsets(offsets, next.max_markers);
+        } else {
+            // Some of the offsets may have held no record, such as the last marker of a group that had caught up.
+            let at_most = (last.records + appended - next.records).clamp(0, offsets);
+            if !last.is_upper_bound && appended == 0 && committed == self.committed {
+                self.loss.records += at_most;
+            } else {
+                self.loss.add_offsets(at_most, next.max_markers);
+            }
+        }
     }
 }
 
@@ -85,8 +99,14 @@ mod tests {
         records: i64,
         now_ms: i64,
     ) -> i64 {
-        let reading = Reading { log_start: log.start, log_end: log.end, records, is_upper_bound: false };
-        losses.note(&"billing".into(), PartitionId::new(Uuid::nil(), 0), committed, reading, now_ms)
+        let reading = Reading {
+            log_start: log.start,
+            log_end: log.end,
+            records,
+            is_upper_bound: false,
+            max_markers: 1,
+        };
+        losses.note(&"billing".into(), PartitionId::new(Uuid::nil(), 0), committed, reading, now_ms).records
     }
 
     #[test]
@@ -98,6 +118,17 @@ mod tests {
         assert_eq!(note(losses, 3, 1003..1003, 0, 2 * VISIBLE_MS), 1000);
         assert_eq!(note(losses, 1003, 1003..1003, 0, 3 * VISIBLE_MS), 1000);
         assert_eq!(note(losses, 1003, 1003..1003, 0, 3 * VISIBLE_MS + 1), 0);
+    }
+
+    #[test]
+    fn a_first_measurement_counts_offsets_beyond_what_markers_explain() {
+        let first = |log_start, max_markers| {
+            let reading = Reading { max_markers, ..Reading::from_offsets(Some(3), log_start, log_start) };
+            Losses::default().note(&"billing".into(), PartitionId::new(Uuid::nil(), 0), 3, reading, 0)
+        };
+        assert_eq!(first(4, 1), Loss { records: 0, is_upper_bound: false, possible: 1 });
+        assert_eq!(first(4, 0), Loss { records: 1, is_upper_bound: true, possible: 0 });
+        assert_eq!(first(5, 1), Loss { records: 2, is_upper_bound: true, possible: 0 });
     }
 
     #[test]

@@ -89,7 +89,7 @@ fn add_group(group: &str, topics: &[TopicLags], families: &mut Families) {
     let help = "Lower bound on the age of the group's oldest unconsumed record";
     families.gauge("alluvium_consumer_group_lag_seconds", help, &labels, behind_ms / 1000);
 
-    let lost = known().map(|figures| figures.lost).fold(0, i64::saturating_add);
+    let lost = known().map(|figures| figures.loss.records).fold(0, i64::saturating_add);
     let help =
         "Records that were deleted before the group read them, until an hour after it has moved past them";
     families.gauge("alluvium_consumer_group_lost_records", help, &labels, lost);
