@@ -154,12 +154,12 @@ impl SeekArgs {
         let may_be_new = self.create || self.undo || self.to_committed.is_some();
         if is_unknown(&described) && !may_be_new {
             known(client, group).await.map_err(|failure| {
-                if failure.exit() != Exit::NotFound || failure.hint.is_some() {
+                if failure.exit() != Exit::NotFound {
                     return failure;
                 }
-                failure
-                    .with_message(format!("nothing was moved: there is no group '{group}'"))
-                    .hint("--create gives a new group its first offsets")
+                let lookup = failure.hint.as_deref().unwrap_or("alluvium group list");
+                let hint = format!("{lookup}, or --create to give a new group its first offsets");
+                failure.with_message(format!("nothing was moved: there is no group '{group}'")).hint(hint)
             })?;
         }
         Ok(described)
