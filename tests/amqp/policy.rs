@@ -156,7 +156,7 @@ fn a_queue_owns_a_topic_that_was_only_looked_up_and_no_other() {
         &broker,
         "POST /v1/groups/written/seek",
         json!({"topic": "written", "to": "start"}),
-        "stop 1 member first",
+        "stop them first",
     );
     assert_eq!(ok(&broker.http, "DELETE /v1/queues/written", Value::Null)["deleted_topics"], json!([]));
 }

@@ -30,7 +30,7 @@ fn markers_and_aborted_records_are_not_lag() {
         producer.ended(&mut wire);
     }
 
-    run_ok("group seek lag-marked --topics lag-marked --to 1");
+    run_ok("group seek lag-marked --topics lag-marked --to 1 --create");
     eventually("the last transaction has ended", || column("lag-marked", "lag") == json!([5]));
     assert_eq!(column("lag-marked", "log_end"), json!([12]));
 
@@ -97,7 +97,7 @@ fn offsets_compacted_under_an_earlier_policy_are_not_lag() {
 #[test]
 fn a_partition_without_a_commit_has_an_unknown_lag() {
     topic("lag-halved", 6);
-    assert_eq!(run_with(shared(), "group seek lag-halved --to-file -", "lag-halved 0 3\n").code, 0);
+    assert_eq!(run_with(shared(), "group seek lag-halved --to-file - --create", "lag-halved 0 3\n").code, 0);
 
     assert_eq!(column("lag-halved", "committed"), json!([3, null]));
     assert_eq!(column("lag-halved", "lag"), json!([0, null]));
@@ -125,7 +125,7 @@ fn lost_records_are_announced_counted_and_remembered() {
 
     run_ok("topic create orders --partitions 1 -c retention.ms=3600000");
     assert_eq!(run_with(&broker.bootstrap, "produce orders", &"x\n".repeat(30)).code, 0);
-    run_ok("group seek billing --topics orders --to 3");
+    run_ok("group seek billing --topics orders --to 3 --create");
     assert!(total()["expires_at_ms"].is_i64(), "{}", total());
     assert!((3000..=3600).contains(&metric("expiry_seconds").expect("an expiry")));
     assert!(run_ok("group describe billing").stderr.contains("its oldest unread record expires in "));

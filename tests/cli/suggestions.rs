@@ -129,10 +129,11 @@ fn no_command_suggests_a_destructive_name() {
 fn reset_is_an_alias_of_seek() {
     topic("aliased", 4);
     for alias in ["reset", "reset-offsets"] {
-        let group = run_ok(&format!("group {alias} aliased --topics aliased --to end --dry-run -O json"));
+        let group =
+            run_ok(&format!("group {alias} aliased --topics aliased --to end --create --dry-run -O json"));
         assert_eq!(rows(&group).len(), 2);
 
-        let queue = run_ok(&format!("queue {alias} aliased-queue aliased --to start -O json"));
+        let queue = run_ok(&format!("queue {alias} aliased-queue aliased --to start --create -O json"));
         assert_eq!(rows(&queue).len(), 2);
     }
 }
