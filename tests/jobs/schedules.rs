@@ -90,6 +90,17 @@ fn a_bad_schedule_changes_nothing() {
 #[test]
 fn other_dialects_are_kept_as_written_and_tick() {
     let broker = start();
+    // Nodes of 0.3.0 must be able to read what is stored.
+    for (cron, stored) in [
+        ("rate(5 minutes)", "rate(5 minutes)"),
+        ("rate(30 seconds)", "@every 30s"),
+        ("@every 1 day", "@every 86400s"),
+        ("@every 1.5h", "@every 5400s"),
+    ] {
+        ok(&broker.http, "PUT /v1/jobs/q/schedules/s", json!({"cron": cron}));
+        assert_eq!(get(&broker.http, "jobs/q/schedules/s")["cron"], stored);
+    }
+
     for cron in ["0/15 22-2 * * FRI-MON", "cron(0 18 ? * 2-6 *)", "0 15 10 L-2 * ?", "@every 1s"] {
         ok(&broker.http, "PUT /v1/jobs/q/schedules/s", json!({"cron": cron}));
         let shown = get(&broker.http, "jobs/q/schedules/s");

@@ -155,6 +155,8 @@ fn invalid_requests_are_explained_and_change_nothing() {
         (json!({"value": "x".repeat(2 << 20), "partition": 1}), 413, "max.message.bytes"),
         (json!({"value": "x", "timestamp": "2200-01-01T00:00Z", "partition": 1}), 400, "timestamp 2200"),
         (json!({"value": "x", "headers": {"alluvium-delay": "soon"}}), 400, "a duration such as"),
+        (json!({"value": "x", "headers": {"alluvium-delay": "5 minutes"}}), 400, "a duration such as"),
+        (json!({"value": "x", "headers": {"alluvium-ttl": "1.5h"}}), 400, "a duration such as"),
     ] {
         let response = send_json(base, POST, json!({"records": [{"value": "fine", "partition": 0}, second]}));
         assert!(

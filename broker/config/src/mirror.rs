@@ -246,6 +246,10 @@ impl Values<'_> {
                 "{START_POSITION}: '{text}' is relative: give a date, or use 'mirror create --start'"
             ));
         }
+        // The text is stored as it is, and nodes of 0.3.0 take `@` only as its first character.
+        if text.rfind('@').is_some_and(|at| at > 0) {
+            return Err(format!("{START_POSITION}: '{text}' is not a time such as @2026-02-14T09:00:00Z"));
+        }
         position.map_err(|reason| format!("{START_POSITION}: {reason}"))
     }
 
@@ -409,6 +413,12 @@ mod tests {
         let all = [("bootstrap.servers", "SSL://a:1, [::1]:2")].iter().chain(pairs);
         Settings::parse(&all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
             .map_err(|error| error.reason)
+    }
+
+    #[test]
+    fn a_start_position_has_at_most_one_prefix() {
+        assert!(parse(&[("start.position", "@2026-02-14")]).is_ok());
+        assert!(parse(&[("start.position", "@@2026-02-14")]).is_err());
     }
 
     #[test]

@@ -52,6 +52,14 @@ pub fn duration(text: &str) -> Result<i64, String> {
     }
 }
 
+/// Parses only whole numbers with the shortest units and no spaces, as in `1h30m`. Nodes of 0.3.0 read no other form, so
+/// this is the grammar of text that is stored as a client wrote it.
+pub fn compact_duration(text: &str) -> Option<i64> {
+    let is_shortest = |unit: &str| TIME_UNITS.iter().any(|(_, names)| names[0] == unit);
+    let mut units = text.split(|next: char| next.is_ascii_digit()).filter(|unit| !unit.is_empty());
+    if units.all(is_shortest) { duration(text).ok() } else { None }
+}
+
 /// Parses a time to live into milliseconds. It needs a unit, because the wrong one drops records. Only 0 needs none.
 pub fn time_to_live(text: &str) -> Result<i64, String> {
     if text.trim() == "0" { Ok(0) } else { duration(text) }
@@ -179,6 +187,14 @@ mod tests {
             ("1,500 ms", 1_500),
         ] {
             assert_eq!(duration(text), Ok(ms), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_compact_duration_has_one_spelling() {
+        assert_eq!(compact_duration("1h30m250ms"), Some(90 * MINUTE + 250));
+        for text in ["", "5", "h", "5 minutes", "5min", "1.5h", "1h 30m", "1H", "1,500ms"] {
+            assert_eq!(compact_duration(text), None, "{text}");
         }
     }
 

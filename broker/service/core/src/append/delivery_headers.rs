@@ -1,6 +1,6 @@
 //! The record headers that control delivery from a queue. They are validated on append.
 
-use alluvium_formats::time::{Instant, parse_duration};
+use alluvium_formats::{quantity::compact_duration, time::Instant};
 
 pub const DELAY: &[u8] = b"alluvium-delay";
 pub const DELIVER_AT: &[u8] = b"alluvium-deliver-at";
@@ -19,7 +19,7 @@ pub enum DeliveryOption {
 /// Parses a queue header. Returns `None` for other headers. The error describes the expected format.
 pub fn parse_delivery_header(name: &[u8], value: &[u8]) -> Result<Option<DeliveryOption>, &'static str> {
     let text = || str::from_utf8(value).unwrap_or_default().trim();
-    let duration_ms = || text().parse::<i64>().ok().or_else(|| parse_duration(text()));
+    let duration_ms = || text().parse::<i64>().ok().or_else(|| compact_duration(text()));
 
     let option = match name {
         DELAY => duration_ms()

@@ -10,7 +10,7 @@ pub use alluvium_config::group::{
     AMQP_SETTINGS, COPIES_RECORDS, DEAD_LETTER_EXCHANGE, DEAD_LETTER_KEY, DEAD_LETTERS, DELAY,
     DELIVERY_LIMIT, GROUP_SETTINGS, ISOLATION, LOCK, LOOKAHEAD, ORDER, RESET, TIME_TO_LIVE, find,
 };
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::quantity::compact_duration;
 use alluvium_protocol::ErrorCode;
 use consumer_groups::{
     assigned::{Catalog, Kind, PartitionId, Rules, SizedTopic},
@@ -241,11 +241,10 @@ impl Reset {
             other => {
                 let duration = other.strip_prefix("by_duration:p")?;
                 let (days, time) = duration.split_once('t').unwrap_or((duration, ""));
-                let is_iso = duration.chars().all(|it| it.is_ascii_digit() || "wdthms".contains(it));
-                if !is_iso || days.contains(['h', 'm', 's']) {
+                if days.contains(['h', 'm', 's']) {
                     return None;
                 }
-                parse_duration(&format!("{days}{time}")).map(Self::Back)
+                compact_duration(&format!("{days}{time}")).map(Self::Back)
             }
         }
     }

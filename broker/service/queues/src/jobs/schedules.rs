@@ -46,7 +46,10 @@ use tokio::task::JoinHandle;
 use uuid::Uuid;
 
 pub use self::ticks::Ticks;
-pub(crate) use self::{pattern::warning, time_slice::TimeSlice};
+pub(crate) use self::{
+    pattern::{stored_form, warning},
+    time_slice::TimeSlice,
+};
 
 /// After an outage, a tick that is older than this is skipped.
 const MAX_CATCH_UP_MS: i64 = 60 * 60 * 1000;

@@ -22,7 +22,7 @@ use super::{authorize_read, find, find_or_create};
 pub use crate::jobs::schedules::{Schedule, Ticks};
 use crate::jobs::{
     calls::SetSchedule,
-    schedules::{Stored, TimeSlice, warning},
+    schedules::{Stored, TimeSlice, stored_form, warning},
 };
 
 const MAX_NAME_BYTES: usize = 200;
@@ -61,11 +61,12 @@ pub async fn set(
     caller: &Caller,
     queue: &str,
     name: &str,
-    schedule: Schedule,
+    mut schedule: Schedule,
 ) -> Result<Described, ServiceError> {
     authorize_append(caller, queue)?;
     let now_ms = caller.broker.clock.now_ms();
     check(name, &schedule, now_ms).map_err(ServiceError::invalid)?;
+    schedule.cron = stored_form(&schedule.cron);
 
     let topic = find_or_create(caller, queue).await?;
     mutations::admit(caller).await;

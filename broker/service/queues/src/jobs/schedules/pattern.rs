@@ -3,7 +3,7 @@
 //! Invariant: a pattern that the crate `croner` accepts by default keeps that meaning, which stored schedules rely on.
 //! Only the other patterns are read as Quartz, Spring, AWS or Kubernetes would read them.
 
-use alluvium_formats::time::parse_duration;
+use alluvium_formats::{quantity::compact_duration, time::parse_duration};
 use croner::{Cron, CronError, parser::CronParser};
 
 use super::calendar::Calendar;
@@ -31,6 +31,26 @@ impl Pattern {
             Err(_) => dialect(&text.trim().to_ascii_uppercase()),
         }
     }
+}
+
+/// The text to store for a pattern. An interval that nodes of 0.3.0 cannot read as it is written becomes `@every 90s`.
+pub(crate) fn stored_form(text: &str) -> String {
+    match Pattern::parse(text) {
+        Ok(Pattern::Interval(seconds)) if !is_portable_interval(text) => format!("@every {seconds}s"),
+        _ => text.to_owned(),
+    }
+}
+
+/// Whether a valid interval is `@every` with a compact duration, or a `rate` of whole minutes, hours or days.
+fn is_portable_interval(text: &str) -> bool {
+    let text = text.trim().to_ascii_lowercase();
+    if let Some(duration) = text.strip_prefix("@every") {
+        return compact_duration(duration.trim()).is_some();
+    }
+
+    let rate = text.trim_start_matches("rate(").trim_end_matches(')').trim();
+    let Some((count, unit)) = rate.split_once(' ') else { return false };
+    count.parse::<i64>().is_ok() && matches!(unit.trim().trim_end_matches('s'), "minute" | "hour" | "day")
 }
 
 /// Says how a pattern is read if dialects disagree on it.
@@ -65,7 +85,7 @@ fn dialect(text: &str) -> Result<Pattern, String> {
         return interval(parse_duration(&duration.trim().to_ascii_lowercase()));
     }
     if let Some(rate) = argument_of("RATE") {
-        return interval(parse_duration(&rate.to_ascii_lowercase()));
+        return interval(parse_duration(&rate.trim().trim_start_matches('+').to_ascii_lowercase()));
     }
 
     let enclosed = argument_of("CRON");
