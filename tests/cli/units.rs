@@ -96,6 +96,19 @@ fn a_trim_shows_the_time_that_it_understood() {
 }
 
 #[test]
+fn a_tiny_retention_size_is_a_loss_before_the_first_record() {
+    topic("tiny-limit", 1);
+    for line in [
+        "topic create tiny-new -c retention.bytes=5 --dry-run",
+        "topic config set tiny-limit retention.bytes=5 --dry-run",
+    ] {
+        let ran = run_ok(line);
+        assert!(ran.stderr.contains("a limit of 5 B deletes nearly every record"), "{line}: {ran:?}");
+    }
+    assert!(!run_ok("topic create tiny-new -c retention.bytes=5GiB --dry-run").stderr.contains("a limit of"));
+}
+
+#[test]
 fn no_command_reads_months_as_minutes() {
     topic("months", 1);
     for months in ["3M", "3mo", "3months"] {

@@ -43,6 +43,10 @@ fn typed_values_are_understood(base: &str) {
 
     for (name, text, plain) in [
         ("retention.ms", "7", "7"),
+        ("retention.bytes", "5 bytes", "5"),
+        ("retention.bytes", "1024", "1024"),
+        ("retention.bytes", "0", "0"),
+        ("retention.bytes", "-1", "-1"),
         ("retention.ms", "1d 12h", "129600000"),
         ("delete.retention.ms", "unlimited", "9223372036854775807"),
         ("producer_byte_rate", "10 MB/s", "10000000"),
@@ -56,6 +60,11 @@ fn typed_values_are_understood(base: &str) {
 fn errors_name_the_forms(base: &str) {
     for (line, body, words) in [
         ("POST /v1/parse", typed("retention", "7"), "90s, 1h30m or 7 days"),
+        (
+            "POST /v1/parse",
+            json!({"kind": "setting", "name": "retention.bytes", "text": "5"}),
+            "give 5 a unit",
+        ),
         ("POST /v1/parse", typed("duration", "3M"), "months and years as days"),
         ("POST /v1/parse", typed("size", "large"), "500 MB, 2G or 1.5 GiB"),
         ("POST /v1/parse", typed("time", "7"), "08:00 or 1h30m ago"),

@@ -80,6 +80,28 @@ pub fn retention_ms(text: &str) -> Result<Option<i64>, String> {
     quantity::duration(text).map(Some)
 }
 
+/// Like [`plain_value`], for a form. It also rejects a bare retention size that is too small to have been meant as bytes.
+pub fn typed_value(name: &str, value: &str) -> Result<String, String> {
+    match tiny_retention(name, value) {
+        Some(bytes) => Err(format!("{name:.200}: give {bytes} a unit, as in {bytes} GiB or {bytes} B")),
+        None => plain_value(name, value),
+    }
+}
+
+/// Describes the loss from a retention size that probably lacks its unit. It also concerns a topic without records.
+pub fn tiny_retention_loss(name: &str, plain: &str) -> Option<String> {
+    // The local limit only releases records to the bucket.
+    let bytes = tiny_retention(name, plain).filter(|_| !name.contains("local."))?;
+    Some(format!(
+        "{name:.200}: a limit of {bytes} B deletes nearly every record that is written; a size takes a unit, as in {bytes}GiB."
+    ))
+}
+
+fn tiny_retention(name: &str, value: &str) -> Option<i64> {
+    let bytes = value.trim().parse::<i64>().ok()?;
+    (name.ends_with("retention.bytes") && (1..1024).contains(&bytes)).then_some(bytes)
+}
+
 fn is_unlimited(value: &str) -> bool {
     ["unlimited", "forever"].iter().any(|word| word.eq_ignore_ascii_case(value.trim()))
 }

@@ -71,7 +71,7 @@ impl TypedValue {
             }),
             "setting" => {
                 let name = self.name.as_deref().ok_or("the kind 'setting' needs a 'name'")?;
-                let plain = setting_units::plain_value(name, text)?;
+                let plain = setting_units::typed_value(name, text)?;
                 Ok(ParsedValue::new(plain.clone(), plain))
             }
             other => Err(format!(

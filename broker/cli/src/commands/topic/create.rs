@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::{
+    confirmation::Consent,
     error::CommandError,
     output::{Column, Report},
 };
@@ -13,6 +14,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use alluvium_config::write_caching::caching_note;
+use alluvium_formats::setting_units::{plain_pair, tiny_retention_loss};
 use alluvium_protocol::{
     ErrorCode,
     messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
@@ -45,19 +47,24 @@ pub(crate) struct CreateArgs {
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
     /// A setting of the topic, such as -c retention.ms=30d; may be repeated
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = alluvium_formats::setting_units::plain_pair)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = plain_pair)]
     config: Vec<String>,
     /// Succeed if the topic already exists
     #[arg(long)]
     if_not_exists: bool,
-    /// Validate the request without creating anything
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    consent: Consent,
 }
 
 pub(super) async fn run(context: &Context, arguments: &CreateArgs) -> Result<Exit, CommandError> {
     let configs = parse_configs(&arguments.config)?;
     let client = Client::connect(&context.settings).await?;
+
+    let losses: Vec<String> = configs
+        .iter()
+        .filter_map(|setting| tiny_retention_loss(&setting.name, setting.value.as_deref()?))
+        .collect();
+    let is_dry_run = !arguments.consent.accepts_loss(&losses, "Create the topics?").await?;
 
     let topics = arguments.topics.iter().map(|name| CreatableTopic {
         name: name.as_str().into(),
@@ -66,14 +73,14 @@ pub(super) async fn run(context: &Context, arguments: &CreateArgs) -> Result<Exi
         configs: configs.clone(),
         ..Default::default()
     });
-    let responses = client.create_topics(topics.collect(), arguments.dry_run).await?;
+    let responses = client.create_topics(topics.collect(), is_dry_run).await?;
 
     let mut report = Report::new("topic create", &COLUMNS);
     for topic in &responses {
         let result = match ErrorCode::from_number(topic.error_code) {
             Some(ErrorCode::None) => {
                 warn_of_settings(context, topic, &configs);
-                if arguments.dry_run { "would be created" } else { "created" }
+                if is_dry_run { "would be created" } else { "created" }
             }
             Some(ErrorCode::TopicAlreadyExists) if arguments.if_not_exists => "exists",
             _ => {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use alluvium_config::write_caching::unsynced_ms;
+use alluvium_formats::setting_units::tiny_retention_loss;
 use alluvium_service_core::{
     access::{AccessCheck, CLUSTER},
     broker::{Broker, BrokerInternals},
@@ -64,7 +65,8 @@ pub(super) async fn change_settings(
     if hazards.is_empty() || is_rejected(caller, TOPIC, name, edits).await {
         return Ok(Vec::new());
     }
-    Ok(measure_hazards(Arc::clone(broker), topic, proposal, hazards).await)
+    let losses = measure_hazards(Arc::clone(broker), topic, proposal, hazards).await;
+    Ok(or_future_losses(losses, edits))
 }
 
 /// The losses of all topics that inherit a broker's settings, including those that the caller may not describe.
@@ -94,7 +96,16 @@ pub(super) async fn change_defaults(
 
     let mut losses: Vec<Loss> = stream::iter(measurements).buffer_unordered(CONCURRENT_TOPICS).concat().await;
     losses.sort_by(|one, other| one.topic.cmp(&other.topic));
-    Ok(losses)
+    Ok(or_future_losses(losses, edits))
+}
+
+/// A tiny retention size must be confirmed even if there are no records to count yet.
+fn or_future_losses(mut losses: Vec<Loss>, edits: &Edits) -> Vec<Loss> {
+    if losses.iter().all(Loss::is_zero) {
+        let lines = edits.iter().filter_map(|(name, value)| tiny_retention_loss(name, value.as_deref()?));
+        losses.extend(lines.map(|line| Loss::new(Effect::Other(line), None)));
+    }
+    losses
 }
 
 /// A way in which new settings lose records.
