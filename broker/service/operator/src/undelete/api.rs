@@ -232,8 +232,8 @@ fn still_running(topic: &str, verb: &str) -> ServiceError {
 }
 
 /// Begins or continues an undelete, and waits a few seconds for it. Requires READ on the old name, and CREATE on the
-/// new one, which is the old one by default. Under its old name, a queue brings its dead-letter topic, if the caller may
-/// undelete that too.
+/// new one, which is the old one by default. Under its old name, a queue brings its dead-letter topic, or reports that
+/// as missing if its undelete fails.
 pub async fn undelete(
     caller: &Caller,
     id: Uuid,
@@ -270,16 +270,29 @@ pub async fn undelete(
         }
     }
 
-    // The dead-letter topic comes first, so that the queue never runs without it.
-    if !deleted.is_copy
-        && name == deleted.name
-        && let Some(dead_letters) = dead_letters::deleted_with(broker, &deleted).await?
-        && authorize_undelete(caller, &dead_letters.name, &dead_letters.name).is_ok()
-    {
-        begin_undelete(caller, &dead_letters, &dead_letters.name, accepts_loss).await?;
-    }
+    // The lookup reads the queue's description in the bucket, so it precedes the undelete.
+    let dead_letter_topic = if !deleted.is_copy && name == deleted.name {
+        dead_letters::deleted_with(broker, &deleted).await
+    } else {
+        Ok(None)
+    };
     begin_undelete(caller, &deleted, &name, accepts_loss).await?;
+
+    // The queue stays undeleted, and the answer names its dead-letter topic as missing.
+    if let Err(error) = undelete_dead_letters(caller, dead_letter_topic, accepts_loss).await {
+        tracing::warn!(topic = %name, reason = %error.reason, "no dead-letter topic was undeleted with a topic");
+    }
     wait_for(broker, id).await
+}
+
+async fn undelete_dead_letters(
+    caller: &Caller,
+    lookup: Result<Option<Summary>, ServiceError>,
+    accepts_loss: bool,
+) -> Result<(), ServiceError> {
+    let Some(deleted) = lookup? else { return Ok(()) };
+    authorize_undelete(caller, &deleted.name, &deleted.name)?;
+    begin_undelete(caller, &deleted, &deleted.name, accepts_loss).await
 }
 
 async fn begin_undelete(

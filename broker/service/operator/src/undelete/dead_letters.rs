@@ -12,6 +12,9 @@ use replication::metadata::{Configs, MetadataImage, MetadataRecord, TopicInfo};
 
 use super::calls::{ListDeleted, Summary};
 
+/// One request deletes a queue and its dead-letter topic. Deletions that are further apart do not belong together.
+const MAX_GAP_MS: u64 = 60_000;
+
 /// The dead-letter topic that the settings of a topic's own queue name.
 pub(super) fn of_topic(image: &MetadataImage, topic: &TopicInfo) -> Option<String> {
     if !topic.has_queue() {
@@ -35,10 +38,25 @@ pub(super) async fn deleted_with(
     let mut deleted =
         ListDeleted { directory: None }.send_with_retries(broker, RouteTarget::Controller).await?;
     deleted.retain(|topic| topic.name == name && !topic.is_copy && !topic.is_erased);
-    // A queue of the same name may have been deleted before or after this one.
-    Ok(deleted.into_iter().min_by_key(|topic| topic.deleted_ms.abs_diff(queue.deleted_ms)))
+    Ok(nearest(deleted, |topic| topic.deleted_ms.abs_diff(queue.deleted_ms)))
+}
+
+/// A queue of the same name may have been deleted before or after this one, each with a dead-letter topic of its own.
+fn nearest<T>(deletions: Vec<T>, gap_ms: impl Fn(&T) -> u64) -> Option<T> {
+    deletions.into_iter().min_by_key(&gap_ms).filter(|deletion| gap_ms(deletion) <= MAX_GAP_MS)
 }
 
 fn named_in(settings: &Configs) -> Option<String> {
     settings.get(DEAD_LETTERS).filter(|name| !name.is_empty()).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_distant_deletion_belongs_to_another_queue() {
+        assert_eq!(nearest(vec![9000_u64, 20, MAX_GAP_MS + 1], |gap_ms| *gap_ms), Some(20));
+        assert_eq!(nearest(vec![MAX_GAP_MS + 1], |gap_ms| *gap_ms), None);
+    }
 }
