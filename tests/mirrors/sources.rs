@@ -51,7 +51,11 @@ fn a_bad_partition_fails_with_its_reason_and_stops_no_other() {
     }
     assert_eq!(target.run("mirror status").code, Some(6));
     source.script().topic("healthy").write("b");
-    target.wait_for_copy(&source, "healthy", 1);
+    eventually("the healthy topic is copied", || target.read("healthy") == source.read("healthy"));
+    // A throttled response does not confirm that the source has no more records.
+    target.wait_for_topic("healthy", |it| {
+        it["lag"].is_null() && it["lag_at_least"] == 0 && it["problems"][0].is_null()
+    });
     target.wait_for_offset("g", "healthy", 1);
     eventually("the mirror has fetched again", || source.script().throttled_fetches > 5);
     assert_eq!(target.read("throttled").end, 0, "an empty response is no hole");
@@ -62,7 +66,7 @@ fn a_bad_partition_fails_with_its_reason_and_stops_no_other() {
     source.script().topic("corrupt").batches[1].1 = intact;
     source.script().topic("denied").error_code = 0;
     source.script().topic("throttled").is_throttled = false;
-    for topic in ["corrupt", "denied", "throttled"] {
+    for topic in ["corrupt", "denied", "throttled", "healthy"] {
         target.wait_for_copy(&source, topic, 1);
     }
 }
