@@ -252,6 +252,7 @@ fn deleted_records_and_topics_are_reported() {
     let before = records_in("gone-to");
     run_ok("topic trim gone --before -10 --yes");
     fail(line, 1, &["gone-2: offsets 0 to", "incomplete"]);
+    fail(line, 1, &["were deleted before they were read"]);
     assert_eq!(records_in("gone-to"), before + 30);
 
     run_ok("topic delete gone --yes");

@@ -108,6 +108,7 @@ async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Fail
         let mut range = Range::new(start, ends[partition].min(log_end));
         // No later run reads the records that an earlier one has left out.
         range.has_undecided = copied.is_some_and(|copied| copied.has_undecided);
+        range.is_overtaken = copied.is_some_and(|copied| copied.is_overtaken);
         ranges.insert(partition.partition, range);
     }
 
