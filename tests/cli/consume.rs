@@ -144,8 +144,7 @@ fn an_offset_beyond_every_end_is_rejected() {
     run_ok("topic create ahead --partitions 2");
     assert_eq!(run_with(shared(), "produce ahead", "a\n").code, 0);
     let ran = run("consume ahead -o 500 -e");
-    assert_eq!(ran.code, 1, "{ran:?}");
-    assert!(ran.stderr.contains("OFFSET_OUT_OF_RANGE"), "{ran:?}");
+    assert!(ran.code == 2 && ran.stderr.contains("no partition has reached it"), "{ran:?}");
     assert_eq!(run_ok("consume ahead -o 0 -e -f %v\\n").stdout, "a\n");
 }
 
@@ -214,8 +213,11 @@ fn accepts_offset_names_of_other_tools() {
     }
     // A Unix timestamp in seconds, mistakenly given as an offset.
     let ran = run("consume named -o 1358244000 -e");
-    assert_eq!(ran.code, 1, "{ran:?}");
-    assert!(ran.stderr.contains("-o @1358244000, which is the time 2013-01-15T10:00:00.000Z"), "{ran:?}");
+    assert_eq!(ran.code, 2, "{ran:?}");
+    assert!(
+        ran.stderr.contains("--offset @1358244000, which is the time 2013-01-15T10:00:00.000Z"),
+        "{ran:?}"
+    );
     let ran = run_ok("consume named -o @2013-01-15 -e");
     assert!(ran.stderr.contains("taken as UTC"), "{ran:?}");
     assert_eq!(run_ok("consume named -o @2013-01-15T00:00Z -e").stderr, "");

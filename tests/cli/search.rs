@@ -279,6 +279,9 @@ fn consume_search_and_copy_select_the_same_records() {
     run_ok("topic copy alike.a alike-copy --key cus_aB --yes");
     assert_eq!(printed("consume alike-copy -e -p 0"), "one,");
 
+    for reader in ["search alike.a", "consume alike.a -e", "topic copy alike.a alike-copy"] {
+        assert_ends(&run(&format!("{reader} -o 50")), 2, "no partition has reached it");
+    }
     assert_ends(&run("consume alike.a -e -g alike --key cus_aB"), 2, "a group cannot filter");
     assert_ends(&run("consume alike.a -e -g alike -f yaml"), 2, "would print nothing of the records");
     assert_eq!(
@@ -320,6 +323,7 @@ fn conditions_follow_the_schema_and_name_what_does_not_decode() {
             ("--where at<2026-01-01T00:00:00Z", "0,"),
             ("--where at<2026-01-01 --invert", "1,"),
             ("--where day=1970-01-02", "0,"),
+            ("--where day<-1h", "0,"),
         ] {
             let ran = select(flags);
             assert_ends(&ran, 1, "orders-0, offset 2: the conditions cannot be applied: schema 9");
@@ -335,4 +339,20 @@ fn conditions_follow_the_schema_and_name_what_does_not_decode() {
     assert_ends(&run("topic copy orders copy --decode --where totl>1", ""), 2, "has the field 'totl'");
     assert_ends(&run("topic copy orders copy --decode --where total<1", ""), 1, "orders-0, offset 2");
     assert_eq!(run("consume copy -e -f %o,", "").stdout, "0,");
+
+    let schema = r#"{"type": "record", "name": "Count", "fields": [{"name": "n", "type": "int"}]}"#;
+    assert_eq!(run("topic create counts --partitions 1", "").code, 0);
+    assert_eq!(run("produce counts garbage", "").code, 0);
+    assert_eq!(run("schema register counts-value -", schema).code, 0);
+    assert_eq!(run("produce counts --schema latest", r#"{"n": 1}"#).code, 0);
+    for reader in ["search counts", "consume counts -e"] {
+        let select = |flags: &str| run(&format!("{reader} {flags}"), "");
+        let inverted = select("--decode --where n>0 --invert -f %o,");
+        assert_ends(&inverted, 1, "counts-0, offset 0: the conditions cannot be applied");
+        assert_eq!(inverted.stdout, "", "{reader}");
+
+        let mistyped = select("--decode --where n=abc");
+        assert!(mistyped.code != 0 && mistyped.stderr.contains("is a number"), "{mistyped:?}");
+        assert_eq!(select("--undecodable --invert -f %v{hex}").stdout, "000000000202", "{reader}");
+    }
 }

@@ -48,8 +48,8 @@ fn http_encodes_decodes_filters_and_searches() {
     );
     let found = ok(base, "POST /v1/topics/t/search", json!({"field": "id < 100", "decode": true}));
     assert_eq!(each(&found["records"], "value"), json!([second]));
-    assert_eq!(found["undecided"]["count"], 2);
-    assert_eq!(each(&found["undecided"]["records"], "offset"), json!([5, 4]));
+    assert_eq!(found["undecided"]["count"], 3);
+    assert_eq!(each(&found["undecided"]["records"], "offset"), json!([5, 4, 3]));
     let undecodable = ok(base, "POST /v1/topics/t/search", json!({"undecodable": true}));
     assert_eq!(each(&undecodable["records"], "offset"), json!([5, 4, 3]));
     assert_eq!(found["records"][0]["bytes"], 11, "the stored size");

@@ -3,6 +3,7 @@
 use alluvium_formats::{
     offset_spec::Bound,
     quantity::{self, format_duration, format_size},
+    records::matcher::resolve_times,
     setting_units,
     time::{LocalTime, not_a_time, parse_time},
     time_zone,
@@ -22,7 +23,8 @@ routes! {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct TypedValue {
-    /// `time`, `duration`, `size`, `position`, `retention` (a duration or `unlimited`) or `setting`.
+    /// `time`, `duration`, `size`, `position`, `comparison` (whose relative times become instants), `retention`
+    /// (a duration or `unlimited`) or `setting`.
     kind: String,
     text: String,
     /// The IANA name of the zone of a time that has none (default UTC).
@@ -34,7 +36,8 @@ struct TypedValue {
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 struct ParsedValue {
-    /// Milliseconds since 1970, milliseconds or bytes. A position or a setting is a string that other requests accept.
+    /// Milliseconds since 1970, milliseconds or bytes. A position, a comparison or a setting is a string that other
+    /// requests accept.
     value: Value,
     /// What was understood, for people. A time has its zone.
     text: String,
@@ -63,6 +66,10 @@ impl TypedValue {
                 let (position, _) = Bound::parse(text, now_ms, &zone)?;
                 Ok(ParsedValue::new(position.to_string(), position.describe(&zone)))
             }
+            "comparison" => {
+                let resolved = resolve_times(text, now_ms);
+                Ok(ParsedValue::new(resolved.trim_end(), resolved.trim_end().to_owned()))
+            }
             "duration" => quantity::duration(text).map(|ms| ParsedValue::new(ms, format_duration(ms))),
             "size" => quantity::size(text).map(|bytes| ParsedValue::new(bytes, format_size(bytes))),
             "retention" => Ok(match setting_units::retention_ms(text)? {
@@ -75,7 +82,7 @@ impl TypedValue {
                 Ok(ParsedValue::new(plain.clone(), plain))
             }
             other => Err(format!(
-                "'kind' is time, duration, size, position, retention or setting, not '{other:.100}'"
+                "'kind' is time, duration, size, position, comparison, retention or setting, not '{other:.100}'"
             )),
         }
     }

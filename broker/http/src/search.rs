@@ -3,7 +3,7 @@
 use std::ops::Bound;
 
 use alluvium_api::search::{SearchRequest, TransactionOutcome, Undecided};
-use alluvium_formats::records::matcher::{IgnoreCase, Matcher};
+use alluvium_formats::records::matcher::{IgnoreCase, Matcher, resolve_times};
 use alluvium_service::{
     error::ServiceError,
     operations::{
@@ -78,7 +78,7 @@ async fn search_records(
 ) -> Reply<SearchPage> {
     let topic = find(&user, &topic, /* auto_create */ false).await?;
     let search = Search {
-        matcher: matcher_of(&request).map_err(ServiceError::invalid)?.into(),
+        matcher: matcher_of(&request, user.broker.clock.now_ms()).map_err(ServiceError::invalid)?.into(),
         decodes: (request.decode || request.undecodable).then_some(json_style(request.typed)),
         reads_committed: reads_committed(request.isolation.as_deref())?,
         is_backward: !request.forward,
@@ -112,7 +112,7 @@ async fn search_records(
 }
 
 /// Checks the size and number of the request's conditions, and compiles them.
-fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
+fn matcher_of(request: &SearchRequest, now_ms: i64) -> Result<Matcher, String> {
     let SearchRequest { text, key, header, headers, field, fields, text_or_field, .. } = request;
 
     let single = [text, key, header, field, text_or_field];
@@ -140,7 +140,7 @@ fn matcher_of(request: &SearchRequest) -> Result<Matcher, String> {
         matcher = matcher.with_anywhere(condition);
     }
     for condition in field.iter().chain(fields) {
-        matcher = matcher.with_field(condition)?;
+        matcher = matcher.with_field(&resolve_times(condition, now_ms))?;
     }
     if request.undecodable {
         matcher = matcher.with_undecodable();

@@ -14,6 +14,16 @@ pub struct FieldType {
     pub presence: Presence,
 }
 
+impl FieldType {
+    /// Whether every value but null is a number.
+    pub(crate) fn is_numeric(&self) -> bool {
+        let is_number = |branch: &Branch| {
+            matches!(branch.kind, Kind::Integer(_) | Kind::Float | Kind::Double | Kind::Decimal)
+        };
+        !self.branches.is_empty() && self.branches.iter().all(is_number)
+    }
+}
+
 /// What it means to leave a field out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {

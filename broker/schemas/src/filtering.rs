@@ -23,15 +23,17 @@ pub fn judge_stored<'h>(
 }
 
 impl Decoder {
-    /// Judges a record as JSON. The result does not depend on the decoder's style.
+    /// Judges a record as JSON. The result does not depend on the decoder's style. `has_schema` says whether the
+    /// topic has a subject for its values.
     pub fn judge<'h>(
         &self,
         matcher: &Matcher,
         record: Parts<'_>,
         headers: impl Iterator<Item = Header<'h>> + Clone,
+        has_schema: bool,
     ) -> Judgement {
         let ([key, value], notes) = self.decode_as(record, style_for(matcher));
-        judge_json(matcher, record, headers, [key.as_deref(), value.as_deref()], &notes)
+        judge_json(matcher, record, headers, [key.as_deref(), value.as_deref()], &notes, has_schema)
     }
 
     /// Like `judge`, for a caller that has decoded the key and the value with this decoder already.
@@ -42,11 +44,12 @@ impl Decoder {
         headers: impl Iterator<Item = Header<'h>> + Clone,
         decoded: [Option<&[u8]>; 2],
         notes: &Notes,
+        has_schema: bool,
     ) -> Judgement {
         if self.style() == style_for(matcher) {
-            judge_json(matcher, record, headers, decoded, notes)
+            judge_json(matcher, record, headers, decoded, notes, has_schema)
         } else {
-            self.judge(matcher, record, headers)
+            self.judge(matcher, record, headers, has_schema)
         }
     }
 }
@@ -62,11 +65,16 @@ fn judge_json<'h>(
     headers: impl Iterator<Item = Header<'h>> + Clone,
     [key, value]: [Option<&[u8]>; 2],
     notes: &Notes,
+    has_schema: bool,
 ) -> Judgement {
     let key_json = notes.key_schema_id.and(key);
     let value_json = notes.value_schema_id.and(value);
     let key = content(record, Part::Key, key_json, notes.key_error.as_deref().unwrap_or_default());
-    let value = content(record, Part::Value, value_json, notes.value_error.as_deref().unwrap_or_default());
+    let value =
+        match content(record, Part::Value, value_json, notes.value_error.as_deref().unwrap_or_default()) {
+            Content::Plain(bytes) if has_schema => Content::Stray(bytes),
+            value => value,
+        };
     judgement(matcher.judge(key, value, headers))
 }
 

@@ -159,6 +159,17 @@ impl Schema {
         }
     }
 
+    /// Whether the field is known to hold only numbers, or null. That is known for the top-level fields of Avro and JSON
+    /// schemas. With Protobuf, it depends on the message that a record names.
+    pub fn has_only_numbers_in(&self, path: &[String]) -> bool {
+        let field_type = match (&self.parsed, path) {
+            (Parsed::Avro(avro), [name]) => avro.field_type(Some(name.as_str())),
+            (Parsed::Json(json), [name]) => json.field_type(Some(name.as_str())),
+            _ => None,
+        };
+        field_type.is_some_and(|field_type| field_type.is_numeric())
+    }
+
     /// Converts the payload to JSON text.
     pub fn decode(&self, framed: &Framed<'_>, style: JsonStyle) -> Result<Vec<u8>, String> {
         match &self.parsed {

@@ -5,7 +5,7 @@ use alluvium_cli_terminal::{notice::note, output::count_of};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec},
-    records::matcher::{IgnoreCase, Matcher},
+    records::matcher::{IgnoreCase, Matcher, resolve_times},
     time::UTC_ASSUMED,
 };
 use clap::Args;
@@ -58,6 +58,12 @@ impl SelectionArgs {
             note(format!("--offset {text}: {UTC_ASSUMED}"));
         }
         Ok(spec)
+    }
+
+    /// The same selection, with instants in place of the relative times of `--where`.
+    pub fn at(&self, now_ms: i64) -> Self {
+        let field = self.field.iter().map(|comparisons| resolve_times(comparisons, now_ms)).collect();
+        Self { field, ..self.clone() }
     }
 
     /// Without conditions, the matcher `is_empty` and matches every record.

@@ -36,7 +36,7 @@ use alluvium_client::{
     position::Position,
 };
 use alluvium_formats::{
-    offset_spec::{Bound, OffsetSpec, timestamp_hint},
+    offset_spec::{Bound, OffsetSpec},
     records::{json::ConsumedRecord, matcher::Matcher},
 };
 use alluvium_protocol::ErrorCode;
@@ -47,7 +47,10 @@ use tokio::time::Instant;
 use self::group::Membership;
 use crate::commands::{
     schema::codecs::{Decoding, headers_of},
-    topic::resolve_topics,
+    topic::{
+        position::{Watermarks, check_reached},
+        resolve_topics,
+    },
 };
 
 #[derive(Args)]
@@ -102,10 +105,8 @@ pub(crate) struct ConsumeArgs {
     isolation: String,
 }
 
-/// The log start offset and the end offset of each partition.
-type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
-
-pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, mut arguments: ConsumeArgs) -> Result<Exit, CommandError> {
+    arguments.selection = arguments.selection.at(context.clock.now_ms());
     let spec = spec_of(context, &arguments)?;
     let matcher = matcher_of(&arguments)?;
     let format = arguments.print.format()?;
@@ -140,8 +141,8 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
     if let Bound::Offset(offset) = spec.from {
         note_deleted_records(offset, &watermarks);
         // A group without a stop offset may name an offset beyond the end: it starts at its commits, or else at the end.
-        if is_bounded || !is_group {
-            require_offset_reached(offset, &names, &watermarks)?;
+        if (is_bounded || !is_group) && offline.is_empty() {
+            check_reached("--offset", spec.from, &watermarks)?;
         }
     }
 
@@ -156,6 +157,7 @@ pub(crate) async fn run(context: &Context, arguments: ConsumeArgs) -> Result<Exi
         may_note_transactions: arguments.isolation == "read_uncommitted",
         sink,
         decoding,
+        prints_decoded: arguments.print.decode,
         matcher,
         undecided: BTreeMap::new(),
         terminal: &context.terminal,
@@ -252,7 +254,7 @@ async fn decoding_for(
         return Ok(None);
     }
 
-    let decoding = Decoding::connect(context, &arguments.urls, arguments.print.style()).await?;
+    let mut decoding = Decoding::connect(context, &arguments.urls, arguments.print.style()).await?;
     for topic in topics {
         decoding.require_fields(topic, &arguments.selection.field).await?;
     }
@@ -326,21 +328,6 @@ fn note_deleted_records(offset: i64, watermarks: &Watermarks) {
     }
 }
 
-/// Fails if `offset` is beyond the end of every partition.
-fn require_offset_reached(offset: i64, topics: &[Arc<str>], watermarks: &Watermarks) -> Result<(), Failure> {
-    if watermarks.values().any(|(_, end)| offset <= *end) {
-        return Ok(());
-    }
-
-    let name = topics.join(", ");
-    let message = format!("no partition of {name} has reached offset {offset} yet");
-    let hint = match timestamp_hint(offset) {
-        Some(time) => format!("-o {time}"),
-        None => "alluvium topic offsets TOPIC".to_owned(),
-    };
-    Err(Failure::kafka(ErrorCode::OffsetOutOfRange.number(), name, message).hint(hint))
-}
-
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
@@ -352,6 +339,8 @@ struct ConsumeState<'a> {
     /// Whether to point out the next transaction, whose outcome a `read_uncommitted` fetch does not tell.
     may_note_transactions: bool,
     decoding: Option<Decoding>,
+    /// Whether `decoding` applies to the output too, and not only to the conditions.
+    prints_decoded: bool,
     matcher: Matcher,
     /// The number of records that the conditions could not be applied to, by topic.
     undecided: BTreeMap<Arc<str>, u64>,
@@ -400,9 +389,12 @@ impl ConsumeState<'_> {
             ));
         }
 
-        match self.decoding.as_mut().map(|decoding| decoding.decode(record)) {
-            Some((decoded, notes)) => self.sink.record(&decoded, &notes),
-            None => self.sink.record(record, &Notes::default()),
+        match &mut self.decoding {
+            Some(decoding) if self.prints_decoded => {
+                let (decoded, notes) = decoding.decode(record);
+                self.sink.record(&decoded, &notes)
+            }
+            _ => self.sink.record(record, &Notes::default()),
         }
     }
 

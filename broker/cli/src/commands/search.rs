@@ -30,7 +30,10 @@ use alluvium_formats::offset_spec::OffsetSpec;
 use clap::Args;
 
 use self::pages::{Found, Pages};
-use crate::commands::consume::{select_partitions, select_topics};
+use crate::commands::{
+    consume::{select_partitions, select_topics},
+    topic::position::{Watermarks, check_reached},
+};
 
 const PROGRESS: &str = "{spinner} searched {human_pos} of {human_len} offsets ({percent}%), {eta} left";
 /// The most records that a broker returns at once.
@@ -76,7 +79,8 @@ pub(crate) struct SearchArgs {
     urls: UrlArgs,
 }
 
-pub(crate) async fn run(context: &Context, arguments: SearchArgs) -> Result<Exit, CommandError> {
+pub(crate) async fn run(context: &Context, mut arguments: SearchArgs) -> Result<Exit, CommandError> {
+    arguments.selection = arguments.selection.at(context.clock.now_ms());
     // The broker builds its own matcher. This one reports a malformed condition before anything is sent.
     arguments.selection.matcher()?;
     let format = arguments.print.format()?;
@@ -115,11 +119,17 @@ async fn open(context: &Context, arguments: &SearchArgs, range: OffsetSpec) -> R
     let api = Rc::new(Api::connect(context, &arguments.urls).await?);
 
     let mut topics = Vec::new();
+    let mut watermarks = Watermarks::new();
     for name in names {
         let own: Vec<_> = partitions.iter().filter(|partition| partition.topic == name).cloned().collect();
         let mut pages = Pages::new(context, Rc::clone(&api), name, arguments, range);
-        pages.locate(&client, &own).await?;
+        watermarks.extend(pages.locate(&client, &own).await?);
         topics.push(pages);
+    }
+
+    // An unavailable partition may have reached the offset.
+    if watermarks.len() == partitions.len() {
+        check_reached("--offset", range.from, &watermarks)?;
     }
     Ok(topics)
 }

@@ -13,7 +13,7 @@ mod freed;
 mod list;
 mod named;
 mod offsets;
-mod position;
+pub(crate) mod position;
 mod purge;
 mod replication;
 mod trim;

@@ -1,7 +1,8 @@
 //! Selects records by text, key, header or JSON field.
 //!
 //! A record that lacks a field, as a tombstone or plain text does, fails every comparison of it, even `!=`. If a
-//! condition needs a part that cannot be decoded, the verdict is unknown, unless the other conditions decide it.
+//! condition needs a part that cannot be decoded, the verdict is unknown, unless the other conditions decide it. In a
+//! topic that has a schema, plain text is such a part.
 
 mod comparison;
 mod descent;
@@ -12,10 +13,11 @@ use std::borrow::Cow;
 use serde::de::IgnoredAny;
 
 use self::comparison::Alternatives;
-pub use self::verdict::Verdict;
+pub use self::{comparison::resolve_times, verdict::Verdict};
 use super::any_text;
 
 const NOT_JSON: &str = "the value is binary, or malformed JSON";
+const LACKS_SCHEMA: &str = "the topic has a schema, but the value names none and is not JSON";
 
 /// Where upper and lower case are the same. Keys and field names always compare exactly.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +44,8 @@ pub enum Content<'a> {
     Null,
     /// Bytes that name no schema.
     Plain(&'a [u8]),
+    /// Bytes that name no schema, although their topic has one.
+    Stray(&'a [u8]),
     Decoded {
         stored: &'a [u8],
         json: &'a [u8],
@@ -57,9 +61,10 @@ impl<'a> Content<'a> {
     fn bytes(self) -> Option<&'a [u8]> {
         match self {
             Self::Null => None,
-            Self::Plain(bytes) | Self::Decoded { json: bytes, .. } | Self::Encoded { stored: bytes, .. } => {
-                Some(bytes)
-            }
+            Self::Plain(bytes)
+            | Self::Stray(bytes)
+            | Self::Decoded { json: bytes, .. }
+            | Self::Encoded { stored: bytes, .. } => Some(bytes),
         }
     }
 
@@ -120,7 +125,7 @@ impl Matcher {
     }
 
     /// Requires a comparison such as `customer.id = 7` to hold for the JSON value. A path leads into every item of a
-    /// list, unless it names an index. `and` and `or` join comparisons.
+    /// list, unless it names an index. `and` and `or` join comparisons. For relative times, see [`resolve_times`].
     ///
     /// # Errors
     /// The text is not a comparison.
@@ -132,9 +137,11 @@ impl Matcher {
 
     /// Requires `text` to hold as in `with_text`, `with_field` or `with_header`. `id=7` can be meant in each way.
     pub fn with_anywhere(self, text: &str) -> Self {
-        let folded = self.fold_text(text).into_owned();
-        let field = comparison::parse(text, self.folds_text()).unwrap_or_default();
-        let anywhere = Anywhere { header: parse_header(&folded), text: folded, field };
+        let anywhere = Anywhere {
+            text: self.fold_text(text).into_owned(),
+            field: comparison::parse(text, self.folds_values()).unwrap_or_default(),
+            header: parse_header(&fold(text, self.folds_values())),
+        };
         Self { anywhere: Some(anywhere), ..self }
     }
 
@@ -166,6 +173,12 @@ impl Matcher {
     /// The paths of the fields that `with_field` compares.
     pub fn paths(&self) -> impl Iterator<Item = &[String]> {
         self.fields.iter().flatten().flatten().map(|comparison| &comparison.path[..])
+    }
+
+    /// Those of `paths` that are compared with a value that no number can be compared with.
+    pub fn text_paths(&self) -> impl Iterator<Item = &[String]> {
+        let comparisons = self.fields.iter().flatten().flatten();
+        comparisons.filter(|comparison| comparison.wants_text()).map(|comparison| &comparison.path[..])
     }
 
     /// Whether a field is compared with a time.
@@ -205,7 +218,7 @@ impl Matcher {
         }
         if let Some(Anywhere { text, field, header }) = &self.anywhere {
             verdict = verdict.and(|| {
-                Verdict::from(has_header(headers.clone(), header, self.folds_text()))
+                Verdict::from(has_header(headers.clone(), header, self.folds_values()))
                     .or(|| compare(value, field))
                     .or(|| contains(text))
             });
@@ -271,15 +284,21 @@ fn has_key<'a>(key: Content<'a>, wanted: &str) -> Verdict<'a> {
 fn is_undecodable(key: Content<'_>, value: Content<'_>) -> bool {
     match (key, value) {
         (Content::Encoded { .. }, _) | (_, Content::Encoded { .. }) => true,
-        (_, Content::Plain(bytes)) => serde_json::from_slice::<IgnoredAny>(bytes).is_err(),
+        (_, Content::Plain(bytes) | Content::Stray(bytes)) => !is_json(bytes),
         (_, Content::Null | Content::Decoded { .. }) => false,
     }
 }
 
+fn is_json(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<IgnoredAny>(bytes).is_ok()
+}
+
 fn compare<'a>(value: Content<'a>, alternatives: &Alternatives) -> Verdict<'a> {
     let apply = |comparison: &comparison::Comparison| -> Verdict<'a> {
-        let (Content::Plain(bytes) | Content::Decoded { json: bytes, .. }) = value else {
-            return value.without_finding();
+        let bytes = match value {
+            Content::Null | Content::Encoded { .. } => return value.without_finding(),
+            Content::Stray(bytes) if !is_json(bytes) => return Verdict::Unknown(LACKS_SCHEMA),
+            Content::Plain(bytes) | Content::Stray(bytes) | Content::Decoded { json: bytes, .. } => bytes,
         };
         let Ok(text) = str::from_utf8(bytes) else { return Verdict::Unknown(NOT_JSON) };
 
@@ -364,11 +383,33 @@ mod tests {
         }
 
         let encoded = Content::Encoded { stored: b"\0\0\0\0\x01", reason: "no schema" };
-        for value in [encoded, Content::Plain(b"{\"a\": 1"), Content::Plain(b"\xff")] {
+        for value in [encoded, Content::Stray(b"text"), Content::Plain(b"{\"a\": 1"), Content::Plain(b"\xff")]
+        {
             assert!(matches!(judge(&field("a = 1"), value), Verdict::Unknown(_)));
             assert!(matches!(judge(&inverted, value), Verdict::Unknown(_)));
             assert_eq!(judge(&field("a = 1").with_key("other"), value), Verdict::NoMatch);
             assert_eq!(judge(&Matcher::default().with_undecodable(), value), Verdict::Match);
+        }
+    }
+
+    #[test]
+    fn text_has_no_order_among_numbers() {
+        for value in [r#"{"n": "12,50"}"#, r#"{"n": "abc"}"#, r#"{"n": true}"#] {
+            let verdict = judge(&field("n > 9"), Content::Plain(value.as_bytes()));
+            assert!(matches!(verdict, Verdict::Unknown(_)), "{value}");
+        }
+        assert_eq!(judge(&field("n > 9"), Content::Plain(br#"{"n": null}"#)), Verdict::NoMatch);
+    }
+
+    #[test]
+    fn a_relative_time_becomes_an_instant() {
+        let two_hours_ms = 7_200_000;
+        for time in ["-1h", "1h ago", "'1h ago'", "01:00"] {
+            let resolved = resolve_times(&format!("at > {time} and at<now"), two_hours_ms);
+            assert_eq!(resolved, "at > 1970-01-01T01:00:00.000Z and at < 1970-01-01T02:00:00.000Z ");
+        }
+        for text in ["n < -5 or n > 10", "when = now", "opens < '08:00'", "at < 2026-01-01 08:00", "a > b"] {
+            assert_eq!(resolve_times(text, two_hours_ms), text);
         }
     }
 
@@ -430,6 +471,12 @@ mod tests {
             "a = 1 and b === 2",
             "a < 2026-13-01",
             "a = and b = 1",
+            "a != 10 and a like 2",
+            "a = 10 xor a = 2",
+            "a = 'x' xor a = 'y'",
+            "a = 10 or",
+            "a=1&&b=2",
+            "a = two words",
             "(a = 1 or a = 2) and b = 3",
             &["a = 1"; 17].join(" or "),
         ] {
@@ -441,8 +488,8 @@ mod tests {
     fn a_conjunction_may_be_part_of_a_name_or_value() {
         let book = r#"{"title": "War and Peace", "rule": "a and b = 1", "terms and fees": 2, "state": "OR"}"#;
         for text in [
-            "title = War and Peace",
-            "title = War and Peace and rule != x",
+            "title = 'War and Peace'",
+            "title = 'War and Peace' and rule != x",
             "rule = 'a and b = 1'",
             r#"rule == "a and b = 1" and title > A"#,
             "terms and fees = 2",
@@ -460,7 +507,7 @@ mod tests {
             any_case().with_text("key-1"),
             any_case().with_key("Key-1"),
             any_case().with_header("Trace"),
-            any_case().with_anywhere("trace=a=b"),
+            any_case().with_anywhere("Trace=a=b"),
             Matcher::new(IgnoreCase::InTextHeadersAndFields).with_header("trace = A=b"),
             Matcher::new(IgnoreCase::InTextHeadersAndFields)
                 .with_field("items.sku = b")
@@ -473,6 +520,7 @@ mod tests {
             any_case().with_key("key"),
             Matcher::new(IgnoreCase::InTextHeadersAndFields).with_key("key-1"),
             any_case().with_header("trace"),
+            any_case().with_anywhere("items.sku=b"),
             any_case().with_header("Trace=a"),
             Matcher::new(IgnoreCase::Nowhere).with_text("müller"),
         ] {

@@ -13,9 +13,9 @@ function ask(question) {
 /**
  * Gives milliseconds since 1970 for a time, milliseconds for a duration, and bytes for a size. A position, which is an offset, a distance or
  * a time, comes in the API's syntax, where a time is an instant such as `@2026-02-14T07:00:00.000Z`. Bad input throws the broker's message.
- * A retention is a duration, or -1 for `unlimited`.
- * @template {"time" | "duration" | "retention" | "size" | "position"} Kind
- * @param {Kind} kind @param {string} text @returns {Promise<Understood<Kind extends "position" ? string : number>>}
+ * A retention is a duration, or -1 for `unlimited`. A comparison comes back with instants in place of its relative times.
+ * @template {"time" | "duration" | "retention" | "size" | "position" | "comparison"} Kind
+ * @param {Kind} kind @param {string} text @returns {Promise<Understood<Kind extends "position" | "comparison" ? string : number>>}
  */
 export async function understand(kind, text) {
   return ask({ kind, text });

@@ -21,6 +21,7 @@ import { table } from "./table.js";
 const MODES = { "": "Anywhere", field: "JSON field", key: "Key", header: "Header", undecodable: "Not decodable" };
 /** @type {Record<string, string>} */
 const EXAMPLES = { "": "Any text, or customer.id = 7", field: "customer.id = 7", key: "The whole key", header: "name, or name=value", undecodable: "Any text, or nothing" };
+const CASES = { "": "Ignore case in text", match: "Match case", ignore: "Ignore case" };
 const LIVE_RECORDS = 2 * PAGE_RECORDS;
 
 /** @param {LogRecord} record */
@@ -33,15 +34,17 @@ function conditionOf(filter) {
 }
 
 /** @param {Record<string, string>} query @returns {Request} */
-function requestOf({ filter, in: mode, case: matchesCase, invert, partition, offset, uncommitted }) {
+function requestOf({ filter, in: mode, case: letterCase, invert, partition, offset, until, uncommitted }) {
   const undecodable = mode === "undecodable";
   const condition = mode && !undecodable && Object.hasOwn(MODES, mode) ? mode : conditionOf(filter ?? "");
   return {
-    ...(filter && { [condition]: filter, match_case: Boolean(matchesCase), ignore_case: !matchesCase }),
+    ...(filter && { [condition]: filter, match_case: Boolean(letterCase) && letterCase !== "ignore" }),
+    ...(filter && letterCase === "ignore" ? { ignore_case: true } : {}),
     ...(undecodable && { undecodable }),
     ...(invert && (filter || undecodable) ? { invert: true } : {}),
     partition: partition ? Number(partition) : null,
     ...(offset && { from: offset, forward: true }),
+    ...(until && { until_ms: Date.parse(until) }),
     ...(uncommitted && { isolation: "read_uncommitted" }),
   };
 }
@@ -111,6 +114,21 @@ function tail(page, request) {
   return { element: view.element, shown: () => records, unavailable: () => unavailable, undecided: () => undecided };
 }
 
+/**
+ * What an input means: nothing if it is empty, and null if it is invalid, which the input then shows.
+ * @param {HTMLInputElement} input @param {(text: string) => Promise<string>} resolve
+ */
+async function resolved(input, resolve) {
+  if (!input.value.trim()) return "";
+  try {
+    return await resolve(input.value);
+  } catch (error) {
+    input.setCustomValidity(messageOf(error));
+    input.reportValidity();
+    return null;
+  }
+}
+
 /** @param {Page} page */
 function searchForm({ name, query }) {
   /** @type {(more?: Record<string, string>) => void} */
@@ -118,28 +136,29 @@ function searchForm({ name, query }) {
   /** The URL gets an instant for a time, so that it means the same in every zone. A position ends the live tail. @param {Event} event */
   const submit = async (event) => {
     event.preventDefault();
-    if (!from.value.trim()) return apply({ offset: "", live: query.live ?? "" });
-    try {
-      apply({ offset: (await understand("position", from.value)).value });
-    } catch (error) {
-      from.setCustomValidity(messageOf(error));
-      from.reportValidity();
-    }
+    const offset = await resolved(from, async (text) => (await understand("position", text)).value);
+    const end = await resolved(until, async (text) => new Date((await understand("time", text)).value).toISOString());
+    const isComparison = "field" in requestOf(valuesOf(element));
+    const filter = isComparison ? await resolved(input, async (text) => (await understand("comparison", text)).value) : input.value;
+    if (offset === null || end === null || filter === null) return;
+    apply({ filter, offset, until: end, live: offset || end ? "" : (query.live ?? "") });
   };
   const clearError = (/** @type {{ target: HTMLInputElement }} */ { target }) => target.setCustomValidity("");
   const from = h("input", { name: "offset", id: "from", "aria-label": "From", value: query.offset, placeholder: "Offset or time", title: POSITION_HELP, input: clearError });
-  const input = h("input", { type: "search", name: "filter", id: "search", class: "grow", "aria-label": "Search", value: query.filter, placeholder: EXAMPLES[query.in ?? ""] });
+  const until = h("input", { name: "until", id: "until", "aria-label": "Until", value: query.until, placeholder: "Until time", title: "Only records with an earlier timestamp", input: clearError });
+  const input = h("input", { type: "search", name: "filter", id: "search", class: "grow", "aria-label": "Search", value: query.filter, placeholder: EXAMPLES[query.in ?? ""], input: clearError });
   const change = (/** @type {{ target: HTMLSelectElement }} */ { target }) => (input.placeholder = EXAMPLES[target.value]);
   const element = h("form", { class: "toolbar", role: "search", autocomplete: "off", submit },
     input,
     h("select", { name: "in", "aria-label": "Search in", change }, options(MODES, query.in)),
     from,
+    until,
     h("input", { name: "partition", id: "partition", class: "narrow", type: "number", min: 0, "aria-label": "Partition", value: query.partition, placeholder: "Partition" }),
-    checkbox("Match case", { name: "case", value: "1", checked: Boolean(query.case), title: "Keys always match case" }),
+    h("select", { name: "case", "aria-label": "Case", title: "Keys always match case" }, options(CASES, query.case)),
     checkbox("Invert", { name: "invert", value: "1", checked: Boolean(query.invert), title: "Show the records that do not match" }),
     checkbox("Uncommitted", { name: "uncommitted", value: "1", checked: Boolean(query.uncommitted), title: "Also show the records of open and aborted transactions" }),
     h("button", { id: "find" }, "Search"),
-    button("Live tail", () => apply({ live: query.live ? "" : "1", offset: "" }), { id: "live", "aria-pressed": String(Boolean(query.live)) }));
+    button("Live tail", () => apply({ live: query.live ? "" : "1", offset: "", until: "" }), { id: "live", "aria-pressed": String(Boolean(query.live)) }));
   return element;
 }
 
@@ -147,9 +166,9 @@ function searchForm({ name, query }) {
 export function recordsView(page) {
   const { name, query, signal } = page;
   const request = requestOf(query);
-  const isSearch = Boolean(query.filter) || query.in === "undecodable";
+  const isSearch = Boolean(query.filter || query.until) || query.in === "undecodable";
   const none = isSearch
-    ? empty("No matching records", query.offset || query.cursor ? "The search covered only the records from this position on." : "Check the spelling, or search anywhere in the record.")
+    ? empty("No matching records", query.offset || query.until || query.cursor ? "The search covered only the records in this range." : "Check the spelling, or search anywhere in the record.")
     : empty(query.offset || query.cursor ? "No records from this position on" : "No records yet", "Choose Produce, or run", h("code", {}, `alluvium produce ${name} hello`));
   const pages = query.live ? undefined : pager(page, { topic: name, request, isSearch, rows: (records) => rows(page, records), none });
   const view = pages ?? tail(page, request);

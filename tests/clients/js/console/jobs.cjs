@@ -42,11 +42,23 @@ exports.findOrder = async ({ page, open, sees, press, type, inspect, settled }) 
   await page.getByRole("group", { name: "Value" }).getByText('"Müller"').waitFor();
 };
 
-exports.searchWithoutSpaces = async ({ open, sees, type, api }) => {
+exports.searchWithoutSpaces = async ({ page, open, sees, type, api }) => {
   await api("topics/shop/records", { records: [{ value: { order: 4576 } }, { value: { order: 1 } }, { value: "sent order=4576" }] });
   await open("topics/shop/records");
   await type("Search", "order=4576\n");
   await sees(/^2 results in 3 of 3 records/);
+  await type("Until", "1h ago\n");
+  await sees(/^0 results/);
+
+  // As in the CLI, a field's value matches case by default.
+  await api("topics/shop/records", { records: [{ value: { city: "Kyoto" } }, { value: { city: "kyoto" } }] });
+  await open("topics/shop/records?filter=city = kyoto");
+  await sees(/^1 result in/);
+  await open("topics/shop/records?filter=city = kyoto&case=ignore");
+  await sees(/^2 results in/);
+
+  await type("Search", "at > 1h ago\n");
+  await page.waitForURL(/filter=at.*\d{4}-\d\d-\d\dT/);
 };
 
 exports.searchKeepsTailAndInstants = async ({ page, open, sees, type, press, api }) => {

@@ -109,6 +109,8 @@ impl Choice<'_> {
 pub(crate) struct Decoding {
     api: Api,
     decoder: Decoder,
+    /// The topics that `require_fields` has found to have a subject for their values.
+    topics_with_schema: BTreeSet<String>,
     warnings: usize,
 }
 
@@ -118,12 +120,34 @@ impl Decoding {
         urls: &UrlArgs,
         style: JsonStyle,
     ) -> Result<Self, Failure> {
-        Ok(Self { api: Api::connect(context, urls).await?, decoder: Decoder::new(style), warnings: 0 })
+        Ok(Self {
+            api: Api::connect(context, urls).await?,
+            decoder: Decoder::new(style),
+            topics_with_schema: BTreeSet::new(),
+            warnings: 0,
+        })
     }
 
     /// Fails if the topic's schemas lack a field that one of the `comparisons` names. The broker decides that, in a
-    /// search of no records. Another vendor's registry has no such search.
-    pub(crate) async fn require_fields(&self, topic: &str, comparisons: &[String]) -> Result<(), Failure> {
+    /// search of no records. Another vendor's registry has no such search. Call this before `judge`.
+    pub(crate) async fn require_fields(
+        &mut self,
+        topic: &str,
+        comparisons: &[String],
+    ) -> Result<(), Failure> {
+        if comparisons.is_empty() {
+            return Ok(());
+        }
+
+        let subject = Part::Value.subject_of(topic);
+        match self.api.send(&get(versions_path(&subject) + "?deleted=true")).await? {
+            (200, _) => {
+                self.topics_with_schema.insert(topic.to_owned());
+            }
+            (403 | 404, _) => {}
+            (status, body) => return Err(failure(&subject, status, &body)),
+        }
+
         for comparison in comparisons {
             let body = SearchRequest {
                 field: Some(comparison.clone()),
@@ -141,7 +165,8 @@ impl Decoding {
 
     /// Applies the conditions to a record whose schemas `prepare` has fetched.
     pub(crate) fn judge(&self, matcher: &Matcher, record: &ConsumedRecord) -> Judgement {
-        self.decoder.judge(matcher, record.into(), headers_of(record))
+        let has_schema = self.topics_with_schema.contains(&*record.topic);
+        self.decoder.judge(matcher, record.into(), headers_of(record), has_schema)
     }
 
     /// Fetches the schemas of these records.

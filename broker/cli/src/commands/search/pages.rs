@@ -27,6 +27,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::SearchArgs;
+use crate::commands::topic::position::Watermarks;
 
 /// A page normally takes a second, but it may wait for downloads from tiered storage, or for a quota.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,12 +102,13 @@ impl Pages {
         }
     }
 
-    /// Resolves the range to offsets once, so that the search ends although producers continue.
+    /// Resolves the range to offsets once, so that the search ends although producers continue. Returns the
+    /// watermarks of the available partitions.
     pub(super) async fn locate(
         &mut self,
         client: &Client,
         partitions: &[TopicPartition],
-    ) -> Result<(), Failure> {
+    ) -> Result<Watermarks, Failure> {
         let range = self.range;
         let mut watermarks = BTreeMap::new();
         for (partition, response) in client.each_watermarks(partitions).await? {
@@ -135,7 +137,7 @@ impl Pages {
         {
             note(format!("{partition} begins at offset {start}: earlier records have been deleted"));
         }
-        Ok(())
+        Ok(watermarks)
     }
 
     pub(super) fn total(&self) -> u64 {
@@ -260,9 +262,11 @@ impl Pages {
         self.failures.push(failure.hint(format!("alluvium consume {topic} -p {partition} -o {offset} -n 1")));
     }
 
-    /// Reads all of a match of which the search returned the beginning. `None` if it has been deleted since.
+    /// Reads all of a match of which the search returned the beginning, or a form that only `--undecodable` made it
+    /// decode. `None` if it has been deleted since.
     pub(super) async fn complete(&self, preview: Found) -> Result<Option<Found>, Failure> {
-        if !preview.is_truncated {
+        let is_decoded = preview.notes.key_schema_id.is_some() || preview.notes.value_schema_id.is_some();
+        if !preview.is_truncated && (self.conditions.decode || !is_decoded) {
             return Ok(Some(preview));
         }
 

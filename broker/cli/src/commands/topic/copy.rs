@@ -143,13 +143,13 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
         return Err(Failure::usage("TARGET", message).hint(hint).into());
     }
     let spec = arguments.selection.range(context.clock.now_ms())?;
-    let matcher = arguments.selection.matcher()?;
+    let matcher = arguments.selection.at(context.clock.now_ms()).matcher()?;
 
     let client = Client::connect(&context.settings).await?;
     let topics = Topics::describe(client, &arguments.source, &arguments.target).await?;
     let name = name_of(arguments, &topics);
     let partitioner = arguments.partitioner.map_or_else(OnceLock::new, OnceLock::from);
-    let job =
+    let mut job =
         Job { context, arguments, spec, matcher, topics, name, partitioner, undecided: Mutex::default() };
 
     filter::require_fields(&job).await?;
@@ -159,6 +159,8 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
     let mut stored = checkpoint::peek(&job).await?;
     let is_new = stored.is_none();
     let mut checkpoint = range::plan(&job, stored.clone()).await?;
+    // A relative time in a condition counts from the first run, as one in the range does.
+    job.matcher = arguments.selection.at(checkpoint.plan.started_ms).matcher()?;
     if is_new {
         confirm_target(&job).await?;
     }

@@ -10,7 +10,7 @@ use alluvium_formats::{
 };
 
 /// The log start offset and the end offset of each partition.
-pub(super) type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
+pub(crate) type Watermarks = BTreeMap<TopicPartition, (i64, i64)>;
 
 /// Parses an option's value as a single log position. A range is rejected.
 pub(super) fn parse_position(option: &str, text: &str, now_ms: i64) -> Result<Bound, Failure> {
@@ -28,7 +28,7 @@ pub(super) fn parse_position(option: &str, text: &str, now_ms: i64) -> Result<Bo
 }
 
 /// Rejects an offset beyond the end of every partition, since the user probably meant a timestamp or another topic.
-pub(super) fn check_reached(option: &str, position: Bound, watermarks: &Watermarks) -> Result<(), Failure> {
+pub(crate) fn check_reached(option: &str, position: Bound, watermarks: &Watermarks) -> Result<(), Failure> {
     let Bound::Offset(offset) = position else { return Ok(()) };
     if watermarks.is_empty() || watermarks.values().any(|(_, end)| offset <= *end) {
         return Ok(());

@@ -2,8 +2,13 @@
 
 use std::{borrow::Cow, cmp::Ordering};
 
+use jiff::tz::TimeZone;
+
 use super::{Verdict, fold};
-use crate::records::field_time;
+use crate::{
+    records::field_time,
+    time::{Rfc3339, TimeOfDay, parse_time},
+};
 
 /// Each comparison reads a record's value once.
 const MAX_COMPARISONS: usize = 16;
@@ -14,34 +19,98 @@ const OTHER_TYPE: &str =
 /// Holds if all comparisons of any one list do.
 pub(super) type Alternatives = Vec<Vec<Comparison>>;
 
-/// `and` and `or` join comparisons only if there is one on each side, so `title = War and Peace` needs no quotes.
 pub(super) fn parse(text: &str, ignores_case: bool) -> Result<Alternatives, String> {
-    let joints = joints(text);
+    let terms = terms(text);
+    if terms.len() > 1 && terms.iter().any(|term| term.text.trim_start().starts_with('(')) {
+        return Err("comparisons cannot be put in parentheses; 'and' binds more tightly than 'or'".into());
+    }
+
     let mut alternatives = Vec::new();
     let mut all = Vec::new();
-    let mut start = 0;
-    for (at, joint) in joints.iter().enumerate() {
-        let left = &text[start..joint.start];
-        let right = &text[joint.end..joints.get(at + 1).map_or(text.len(), |it| it.start)];
-        if left.contains(SIGNS) && !ends_inside_quotes(left) && split(right).is_some() {
-            if [left, right].iter().any(|it| it.trim_start().starts_with('(')) {
-                return Err(
-                    "comparisons cannot be put in parentheses; 'and' binds more tightly than 'or'".into()
-                );
-            }
-            all.push(Comparison::parse(left, ignores_case)?);
-            if joint.is_or {
-                alternatives.push(std::mem::take(&mut all));
-            }
-            start = joint.end;
+    for term in terms {
+        all.push(Comparison::parse(term.text, ignores_case)?);
+        if term.ends_alternative {
+            alternatives.push(std::mem::take(&mut all));
         }
     }
-    all.push(Comparison::parse(&text[start..], ignores_case)?);
-    alternatives.push(all);
+
     match alternatives.iter().flatten().count() {
         ..=MAX_COMPARISONS => Ok(alternatives),
         count => Err(format!("a search has at most {MAX_COMPARISONS} comparisons, not {count}")),
     }
+}
+
+/// Replaces each time that depends on the clock, as in `at > 1h ago`, with its instant, so that the comparisons mean the
+/// same whenever they are applied. After `=` and `!=`, a word such as `now` is text.
+pub fn resolve_times(comparisons: &str, now_ms: i64) -> String {
+    let mut resolved = String::new();
+    for term in terms(comparisons) {
+        if let Some((path, operator @ ("<" | "<=" | ">" | ">="), operand)) = split(term.text)
+            && let Some(ms) = relative_time(operand, now_ms)
+        {
+            resolved.push_str(&format!("{path} {operator} {} ", Rfc3339(ms)));
+        } else {
+            resolved.push_str(term.text);
+        }
+        resolved.push_str(term.joint);
+    }
+    resolved
+}
+
+/// A quoted time of day is text, so that it can be compared with a field that has no date.
+fn relative_time(operand: &str, now_ms: i64) -> Option<i64> {
+    let quoted = unquote(operand);
+    let text = quoted.as_deref().unwrap_or(operand);
+    let is_absolute = text.parse::<f64>().is_ok() || field_time::begins_with_date(text);
+    if is_absolute || (quoted.is_some() && TimeOfDay::parse(text).is_some()) {
+        return None;
+    }
+    parse_time(text, now_ms, &TimeZone::UTC).map(|instant| instant.ms)
+}
+
+/// The text of one comparison.
+struct Term<'a> {
+    text: &'a str,
+    /// The `and` or `or` that follows, as it is written. Empty for the last term.
+    joint: &'a str,
+    ends_alternative: bool,
+}
+
+/// `and` and `or` join comparisons only if there is one on each side, so a field's name may contain these words.
+fn terms(text: &str) -> Vec<Term<'_>> {
+    let joints = joints(text);
+    let mut terms = Vec::new();
+    let mut start = 0;
+    for (at, joint) in joints.iter().enumerate() {
+        let left = &text[start..joint.start];
+        let right = &text[joint.end..joints.get(at + 1).map_or(text.len(), |next| next.start)];
+        if left.contains(SIGNS) && !ends_inside_quotes(left) && split(right).is_some() {
+            terms.push(Term {
+                text: left,
+                joint: &text[joint.start..joint.end],
+                ends_alternative: joint.is_or,
+            });
+            start = joint.end;
+        }
+    }
+    terms.push(Term { text: &text[start..], joint: "", ends_alternative: true });
+    terms
+}
+
+/// The text between a pair of single quotes, or of a JSON string.
+fn unquote(operand: &str) -> Option<String> {
+    match operand.strip_prefix('\'') {
+        Some(rest) => rest.strip_suffix('\'').filter(|text| !text.contains('\'')).map(str::to_owned),
+        None => serde_json::from_str(operand).ok(),
+    }
+}
+
+/// Whether an operand without quotes may hide a further, mistyped comparison.
+fn needs_quotes(operand: &str) -> bool {
+    operand.starts_with(['\'', '"'])
+        || operand.contains(char::is_whitespace)
+        || operand.contains("&&")
+        || operand.contains("||")
 }
 
 /// A word that may join two comparisons.
@@ -124,8 +193,7 @@ impl Comparison {
             return Err(invalid());
         }
 
-        let single_quoted = || Some(operand.strip_prefix('\'')?.strip_suffix('\'')?.to_owned());
-        let quoted = serde_json::from_str::<String>(operand).ok().or_else(single_quoted);
+        let quoted = unquote(operand);
         let unquoted = quoted.as_deref().unwrap_or(operand);
         let comparison = Self {
             path,
@@ -138,7 +206,17 @@ impl Comparison {
         if comparison.needs_order() && comparison.time.is_none() && field_time::begins_with_date(operand) {
             return Err(format!("'{operand:.100}' is not a valid time: write it as 2026-02-14T08:00:00Z"));
         }
+        if quoted.is_none() && comparison.time.is_none() && needs_quotes(operand) {
+            return Err(format!(
+                "'{operand:.100}' is not one value: quote a value that has spaces, and join whole comparisons with 'and' or 'or'"
+            ));
+        }
         Ok(comparison)
+    }
+
+    /// Whether the operand is neither a number, a time nor null, so that a number cannot be compared with it.
+    pub(super) fn wants_text(&self) -> bool {
+        self.time.is_none() && self.operand != "null" && self.operand.parse::<f64>().is_err()
     }
 
     /// Whether the operator is neither `=` nor `!=`.
@@ -169,11 +247,8 @@ impl Comparison {
             if json == "null" {
                 return Verdict::NoMatch;
             }
-            if time.is_some() || self.time.is_some() || is_json_number {
+            if time.is_some() || self.time.is_some() || is_json_number || self.number.is_some() {
                 return Verdict::Unknown(OTHER_TYPE);
-            }
-            if self.number.is_some() {
-                return Verdict::NoMatch;
             }
         }
         verdict_of((*fold(&text, self.ignores_case)).cmp(self.operand.as_str()))

@@ -110,29 +110,35 @@ async fn look_up(
     Ok(memory)
 }
 
-/// Fails if no version of the subject for a topic's values has a field that `matcher` compares. Without such a
-/// subject, any field may exist.
+/// Whether the topic has a subject for its values, as far as this node knows.
+pub(crate) fn has_schema(caller: &Caller, topic: &str) -> bool {
+    let subject = Part::Value.subject_of(topic);
+    let registry = Registry::known(caller);
+    registry.versions(&subject, /* with_deleted */ true).is_ok()
+}
+
+/// Fails if no version of the subject for a topic's values has a field that `matcher` compares, or if it compares a
+/// numeric field with text. Without such a subject, any field may exist.
 pub(crate) async fn require_fields(
     caller: &Caller,
     topic: &str,
     matcher: &Matcher,
 ) -> Result<(), ServiceError> {
     let subject = Part::Value.subject_of(topic);
-    if lacking_path(&Registry::known(caller), &subject, matcher).await?.is_none() {
+    if objection(&Registry::known(caller), &subject, matcher).await?.is_none() {
         return Ok(());
     }
 
     // The field may be in a version that this node has not seen yet.
     let registry = Registry::current(caller).await?;
-    match lacking_path(&registry, &subject, matcher).await? {
-        Some(path) => {
-            Err(ServiceError::invalid(format!("no schema of '{subject}' has the field '{path:.100}'")))
-        }
+    match objection(&registry, &subject, matcher).await? {
+        Some(reason) => Err(ServiceError::invalid(reason)),
         None => Ok(()),
     }
 }
 
-async fn lacking_path(
+/// Why one of the comparisons fits no version of the subject.
+async fn objection(
     registry: &Registry<'_>,
     subject: &str,
     matcher: &Matcher,
@@ -140,14 +146,25 @@ async fn lacking_path(
     let Ok(versions) = registry.versions(subject, /* with_deleted */ true) else { return Ok(None) };
 
     let mut lacking: Vec<&[String]> = matcher.paths().collect();
+    let mut numeric: Vec<&[String]> = matcher.text_paths().collect();
     for version in versions.into_iter().rev() {
-        if lacking.is_empty() {
+        if lacking.is_empty() && numeric.is_empty() {
             break;
         }
         let Ok(schema) = registry.parse(&version.entry).await? else { return Ok(None) };
         lacking.retain(|path| !schema.may_have_field(path));
+        numeric.retain(|path| !schema.may_have_field(path) || schema.has_only_numbers_in(path));
     }
-    Ok(lacking.first().map(|path| path.join(".")))
+
+    if let Some(path) = lacking.first() {
+        return Ok(Some(format!("no schema of '{subject}' has the field '{:.100}'", path.join("."))));
+    }
+    Ok(numeric.first().map(|path| {
+        format!(
+            "the field '{:.100}' of '{subject}' is a number, and cannot be compared with text",
+            path.join(".")
+        )
+    }))
 }
 
 /// Decodes records that have been read already. What cannot be decoded stays as it is, with the reason.

@@ -19,11 +19,10 @@ use crate::commands::schema::codecs::Decoding;
 
 /// Fails if the source's schemas lack a field that `--where` names.
 pub(super) async fn require_fields(job: &Job<'_>) -> Result<(), Failure> {
-    let comparisons = &job.arguments.selection.field;
-    if !decodes(job) || comparisons.is_empty() {
-        return Ok(());
+    if decodes(job) && !job.arguments.selection.field.is_empty() {
+        connect(job).await?;
     }
-    connect(job).await?.require_fields(&job.arguments.source, comparisons).await
+    Ok(())
 }
 
 fn decodes(job: &Job<'_>) -> bool {
@@ -31,7 +30,9 @@ fn decodes(job: &Job<'_>) -> bool {
 }
 
 async fn connect(job: &Job<'_>) -> Result<Decoding, Failure> {
-    Decoding::connect(job.context, &job.arguments.urls, JsonStyle::Plain).await
+    let mut decoding = Decoding::connect(job.context, &job.arguments.urls, JsonStyle::Plain).await?;
+    decoding.require_fields(&job.arguments.source, &job.arguments.selection.field).await?;
+    Ok(decoding)
 }
 
 pub(super) struct Filter<'a> {

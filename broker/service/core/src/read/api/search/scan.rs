@@ -407,6 +407,7 @@ async fn decoded_matches(
     let matcher = Arc::clone(&search.matcher);
     let is_backward = search.is_backward;
     let timestamps = search.timestamps;
+    let has_schema = decoding::has_schema(caller, &topic);
 
     let step = move |matches: &mut VecDeque<Found>,
                      stored: Record<'_>,
@@ -419,18 +420,19 @@ async fn decoded_matches(
 
         let origin = Origin { topic: &topic, partition, transaction };
         let parts = [decoded.key, decoded.value];
-        let found = match decoder.judge_decoded(&matcher, stored.into(), stored.headers, parts, &notes) {
-            Ok(false) => None,
-            Ok(true) => {
-                let found = preview(origin, Ok(decoded));
-                // Report the size of the record as it is stored.
-                let bytes = found
-                    .bytes
-                    .map(|bytes| bytes + key_and_value_bytes(&stored) - key_and_value_bytes(&decoded));
-                Some(Found { notes, bytes, ..found })
-            }
-            Err(reason) => Some(undecided(origin, stored, reason)),
-        };
+        let found =
+            match decoder.judge_decoded(&matcher, stored.into(), stored.headers, parts, &notes, has_schema) {
+                Ok(false) => None,
+                Ok(true) => {
+                    let found = preview(origin, Ok(decoded));
+                    // Report the size of the record as it is stored.
+                    let bytes = found
+                        .bytes
+                        .map(|bytes| bytes + key_and_value_bytes(&stored) - key_and_value_bytes(&decoded));
+                    Some(Found { notes, bytes, ..found })
+                }
+                Err(reason) => Some(undecided(origin, stored, reason)),
+            };
 
         if let Some(found) = found {
             // A backward search keeps the last `count` matches.
