@@ -116,6 +116,20 @@ fn a_seek_outlasts_its_coordinator() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn a_seek_gives_up_on_a_partition_without_a_leader_after_its_max_wait() {
+    let mut shop = Shop::open();
+    shop.site.ok("topic create single -p 6 -r 1");
+    shop.site.ok("group seek billing --topics single --to start");
+
+    let coordinator = shop.recover();
+    shop.kill(other_than(coordinator));
+    let started = std::time::Instant::now();
+    let ran = shop.seek(coordinator, "--topics single --to end --dry-run --max-wait 3s").end();
+    assert!(ran.code != 0 && started.elapsed() < Duration::from_secs(15), "{ran:?}");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn a_live_seek_outlasts_its_coordinator() {
     let mut shop = Shop::open();
     let mut member = Running::start(&shop.site.bootstrap(), r"consume orders -g billing -f %v\n");

@@ -202,6 +202,7 @@ fn topic_trim_deletes_the_oldest_records() {
             ("nothing --before end", 3, "nothing"),
             ("trimmed --before end -p 7", 3, "trimmed-7"),
             ("trimmed --before 1:2", 2, "range"),
+            ("trimmed --before @2200-01-01", 2, "is in the future"),
             ("trimmed --before 1358244000", 2, "--before @1358244000"),
             ("trimmed", 2, "--before"),
         ] {

@@ -311,7 +311,7 @@ impl Log<'_> {
     /// A skip shows the next record, and ends just after the last record that it passes.
     fn check_skips(&mut self, dice: &mut Dice) {
         let group = format!("{}-skipping", self.topic);
-        let end = self.consume(0).high_watermark;
+        let Consumed { last_stable, high_watermark: end, .. } = self.consume(0);
         for _ in 0..SKIPS {
             let committed = dice.below(end + 1);
             let count: usize = dice.pick(&[1, 1, 2, 5, 20]);
@@ -329,6 +329,12 @@ impl Log<'_> {
 
             let ran = self.site.run(&format!("group seek {group} --to +{count} -O json"));
             let what = format!("{group}, +{count} from {committed}: {}{}", ran.stdout, ran.stderr);
+            if passed.len() < count && committed.max(self.start).max(last_stable) < end {
+                assert!(ran.code == Some(1) && ran.stderr.contains("an open transaction"), "{what}");
+                assert_eq!(self.site.committed(&group, self.topic).0, committed, "{what}");
+                continue;
+            }
+
             assert!(ran.success && ran.stderr.contains(&announcement), "{announcement}: {what}");
             let row = rows(&ran.stdout).remove(0);
             assert_eq!(json!([row["then"], row["skipped"]]), json!([to, passed.len()]), "{what}");

@@ -4,7 +4,12 @@ use serde_json::json;
 
 use crate::{
     mirrors::site::Site,
-    support::{broker::Broker, http::ok, toolchain, wait::eventually},
+    support::{
+        broker::Broker,
+        http::{ok, send_json},
+        toolchain,
+        wait::eventually,
+    },
 };
 
 #[test]
@@ -45,7 +50,7 @@ fn a_seek_moves_only_the_partitions_that_it_names() {
 }
 
 #[test]
-fn a_skip_passes_the_next_records_that_the_group_would_get() {
+fn a_seek_counts_the_records_that_the_group_would_get() {
     let broker = Broker::ephemeral_with(&[
         "--set=offsets.topic.num.partitions=1",
         "--set=transaction.state.log.num.partitions=1",
@@ -74,5 +79,34 @@ fn a_skip_passes_the_next_records_that_the_group_would_get() {
 
     assert!(site.run("group seek g --to +5").stderr.contains("skips 1 record."));
     assert!(site.run("group seek g --to +1").stderr.contains("t-0 has no record to skip"));
+    assert_eq!(site.ok("group export g"), "t 0 7\n");
+
+    let figures = |flags: &str| {
+        let table = site.ok(&format!("group seek g {flags} --dry-run -O csv"));
+        table.lines().nth(1).expect("a row").to_owned()
+    };
+    assert_eq!(figures("--to -1"), "t,0,7,6,1,0");
+    assert_eq!(figures("--to -2"), "t,0,7,4,2,0");
+    assert_eq!(figures("--to start"), "t,0,7,0,3,0");
+    assert_eq!(figures("--to end"), "t,0,7,8,0,0");
+
+    let outcome =
+        |to: &str| ok(&broker.http, "POST /v1/groups/g/seek/preview", json!({"to": to}))["outcome"].clone();
+    assert_eq!(outcome("start"), "replays 3 records");
+    for (request, body, reason) in [
+        ("POST /v1/groups/g/seek", json!({"to": "+1"}), "use 'by'"),
+        ("POST /v1/groups/g/seek", json!({"to": "-1"}), "use 'by'"),
+        ("POST /v1/topics/t/trim", json!({"before": "@2200-01-01"}), "is in the future"),
+    ] {
+        let (status, refusal) = send_json(&broker.http, request, body);
+        assert!(status == 400 && refusal.to_string().contains(reason), "{request}: {refusal}");
+    }
+
+    eventually("the previous transaction has ended", || site.write_in(&mut producer, "t", "open") == 0);
+    assert_eq!(outcome("end"), "skips up to 1 record");
+    assert!(site.ok("group seek g --to end --dry-run").contains("up to 1"));
+
+    let held = site.run("group seek g --to +1");
+    assert!(held.code == Some(1) && held.stderr.contains("an open transaction"), "{}", held.stderr);
     assert_eq!(site.ok("group export g"), "t 0 7\n");
 }

@@ -222,7 +222,7 @@ fn settings_delay_and_headers_go_first() {
     assert_eq!(settled, [200, 200, 409, 400]);
     assert_eq!(handle(&broker, "a", 9, "ack"), json!(["low"]));
     assert_eq!(
-        ok(&broker.http, "POST /v1/groups/a/seek", json!({"topic": "jobs", "to": "-1"}))["partitions"][0]["lag"],
+        ok(&broker.http, "POST /v1/groups/a/seek", json!({"topic": "jobs", "by": -1}))["partitions"][0]["lag"],
         1
     );
     assert_eq!(handle(&broker, "a", 0, "ack"), json!(["high"]));

@@ -11,10 +11,13 @@ pub struct Jump {
     /// The committed offset; null if the group has none.
     pub from: Option<i64>,
     pub to: i64,
-    /// How many offsets the group reads again; null if it has no committed offset.
+    /// How many records the group reads again; null if it has no committed offset.
     pub replayed: Option<u64>,
-    /// For a distance, how many records are passed. Otherwise how many offsets, or null if the group has no committed offset.
+    /// How many records the group passes. Except for a skip, it is null if the group has no committed offset.
     pub skipped: Option<u64>,
+    /// Present if not all records could be counted, so that `replayed` or `skipped` may be too high.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub upper_bound: bool,
     /// The first record that a distance passes.
     pub next: Option<NextRecord>,
 }

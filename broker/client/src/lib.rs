@@ -16,7 +16,6 @@ pub mod transaction;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    sync::atomic::{AtomicBool, Ordering},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -49,8 +48,8 @@ pub struct Client {
     connections: Mutex<HashMap<String, Arc<Connection>>>,
     brokers: Mutex<HashMap<i32, String>>,
     leaders: Mutex<HashMap<TopicPartition, i32>>,
-    /// See `outlast_failovers`.
-    is_patient: AtomicBool,
+    /// How long a request is retried, if not for the request timeout.
+    patience: Mutex<Option<Duration>>,
 }
 
 /// How to reach a cluster.
@@ -79,21 +78,20 @@ impl Client {
             connections: Mutex::default(),
             brokers: Mutex::default(),
             leaders: Mutex::default(),
-            is_patient: AtomicBool::new(false),
+            patience: Mutex::default(),
         };
         client.any_broker().await?;
         Ok(Arc::new(client))
     }
 
-    /// From now on, retries go on for the time that it takes to replace a host that has lost power.
-    pub fn outlast_failovers(&self) {
-        self.is_patient.store(true, Ordering::Relaxed);
+    /// Sets how long each later request is retried.
+    pub fn retry_for(&self, patience: Duration) {
+        *lock(&self.patience) = Some(patience);
     }
 
     /// When the retries of a request that begins now end.
     fn retry_deadline(&self) -> Instant {
-        let timeouts = if self.is_patient.load(Ordering::Relaxed) { 5 } else { 1 };
-        Instant::now() + timeouts * self.timeout()
+        Instant::now() + lock(&self.patience).unwrap_or(self.timeout())
     }
 
     pub fn timeout(&self) -> Duration {
@@ -195,15 +193,20 @@ impl Client {
     pub async fn request<R: Request>(&self, request: &R) -> Result<R::Response, Failure> {
         let deadline = self.retry_deadline();
         for _ in 1..self.known_brokers() {
-            match self.any_broker().await?.request(request).await {
+            let response = self.any_broker().await?.request(request).await;
+            match &response {
                 // The broker was killed or stopped; try another.
-                Err(ConnectionError::Closed { .. }) => {}
+                Err(ConnectionError::Closed { .. }) => continue,
                 // Its host may have lost power, which closes no connection.
-                Err(ConnectionError::TimedOut { address, .. }) if Instant::now() < deadline => {
-                    lock(&self.connections).remove(&address);
+                Err(ConnectionError::TimedOut { address, .. }) => {
+                    lock(&self.connections).remove(address);
+                    if Instant::now() < deadline {
+                        continue;
+                    }
                 }
-                response => return response.map_err(ConnectionError::into_failure),
+                _ => {}
             }
+            return response.map_err(ConnectionError::into_failure);
         }
         self.any_broker().await?.request(request).await.map_err(ConnectionError::into_failure)
     }

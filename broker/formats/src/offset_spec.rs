@@ -59,6 +59,12 @@ impl Bound {
         Err(not_a_position(text))
     }
 
+    /// Whether this is a time that has yet to come, and not just the "now" of a clock that is a little ahead.
+    pub fn is_in_future(self, now_ms: i64) -> bool {
+        const MAX_SKEW_MS: i64 = 5_000;
+        matches!(self, Self::Time(time_ms) if time_ms > now_ms.saturating_add(MAX_SKEW_MS))
+    }
+
     /// Tells a user what was understood. A time is shown in `zone`.
     pub fn describe(self, zone: &TimeZone) -> String {
         let offsets =

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use alluvium_api::{UnknownFields, groups::QueueCounts, lag::GroupLag, pauses::PauseEntry};
 use alluvium_protocol::Str;
+use alluvium_seek::Offsets;
 use alluvium_service::{
     caller::Caller,
     error::ServiceError,
@@ -18,7 +19,7 @@ use alluvium_service::{
     },
 };
 use axum::{Json, http::StatusCode};
-use consumer_groups::assigned::Kind;
+use consumer_groups::{assigned::Kind, pause::Pauses};
 use serde::Serialize;
 
 use crate::{Reply, User, failure::HttpError, openapi::routes, parameters::Path, pauses::pause_entries};
@@ -106,27 +107,8 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
     let is_queue = summary.kind == Some(Kind::Share);
     let lags = if is_queue { Vec::new() } else { lag::of_described(&user, &group, &summary).await? };
 
-    let GroupSummary { kind, state, members } = summary;
-    let members = members.into_iter().map(|member| {
-        let assignment =
-            member.assignment.into_iter().map(|(topic, partitions)| (topic.to_string(), partitions));
-        Member {
-            id: member.id,
-            client: member.client_id,
-            host: member.host,
-            assignment: assignment.collect(),
-        }
-    });
-
     let pauses = pauses::active(&user, &group);
-    let mut described = Group {
-        kind: kind.map_or("classic", Kind::name),
-        state,
-        members: members.collect(),
-        pauses: pause_entries(&pauses),
-        ..Group::default()
-    };
-
+    let mut described = outline(&user, &group, summary);
     if is_queue {
         add_queue_details(&user, &group, &mut described).await?;
         return Ok(Json(described));
@@ -145,6 +127,46 @@ pub(super) async fn describe_group(user: User, Path(group): Path<String>) -> Rep
         });
     }
     Ok(Json(described))
+}
+
+/// A group without its partitions.
+pub(super) fn outline(caller: &Caller, group: &str, summary: GroupSummary) -> Group {
+    let GroupSummary { kind, state, members } = summary;
+    let members = members.into_iter().map(|member| {
+        let assignment =
+            member.assignment.into_iter().map(|(topic, partitions)| (topic.to_string(), partitions));
+        Member {
+            id: member.id,
+            client: member.client_id,
+            host: member.host,
+            assignment: assignment.collect(),
+        }
+    });
+
+    Group {
+        kind: kind.map_or("classic", Kind::name),
+        state,
+        members: members.collect(),
+        pauses: pause_entries(&pauses::active(caller, group)),
+        ..Group::default()
+    }
+}
+
+impl Group {
+    /// Adds partitions whose lag was not measured.
+    pub(super) fn with_unknown_lag(mut self, offsets: &Offsets, pauses: &Pauses) -> Self {
+        for (partition, offset) in offsets {
+            self.partitions.push(Standing {
+                topic: partition.topic.to_string(),
+                partition: partition.partition,
+                offset: *offset,
+                paused: pauses.names(&partition.topic, partition.partition),
+                lag: None,
+                counts: None,
+            });
+        }
+        self
+    }
 }
 
 /// Show a consumer group's lag, the records that it has lost, and whether it is catching up

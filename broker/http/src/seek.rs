@@ -9,7 +9,10 @@ use alluvium_seek::{Approach, Offsets};
 use alluvium_service::{
     error::ServiceError,
     operations::{
-        groups::seek::{self, Destination, Planned},
+        groups::{
+            pauses, routed,
+            seek::{self, Destination, Planned},
+        },
         read::{Positions, format_cursor},
     },
 };
@@ -19,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Reply, User,
     body::Sent,
-    groups::{Group, describe_group},
+    groups::{Group, describe_group, outline},
     openapi::routes,
     parameters::Path,
     topics::previewed,
@@ -40,9 +43,9 @@ const LONGEST_MAX_WAIT: Duration = Duration::from_secs(3600);
 struct Seek {
     /// Seek only in this topic; by default in all that the group reads.
     topic: Option<String>,
-    /// The target position, in the same format as the `offset` parameter for reading records.
+    /// The target position, in the same format as the `offset` parameter for reading records, except for `+N` and `-N`.
     to: Option<String>,
-    /// The distance from the committed offset: 1 skips the next record that the group would get, and -10 replays ten offsets.
+    /// The distance from the committed offset: 1 skips the next record that the group would get, and -10 replays ten records.
     by: Option<i64>,
     /// Return to the offsets that the group had committed at this time.
     committed_at_ms: Option<i64>,
@@ -235,12 +238,18 @@ async fn seek_group(user: User, Path(group): Path<String>, Sent(seek): Sent<Seek
     let planned = seek.plan(&user, &group).await?;
     let max_wait = seek.max_wait_ms.map_or(DEFAULT_MAX_WAIT, Duration::from_millis).min(LONGEST_MAX_WAIT);
 
+    let before = outline(&user, &group, routed::describe(&user, &group).await?);
+
     // In a task, so that the partitions are resumed even if the client disconnects.
     let task = tokio::spawn(seek::run(planned, seek.live, max_wait));
     let aborted =
         |_| ServiceError::new(ErrorCode::UnknownServerError, "the seek was aborted; see the broker log");
-    task.await.map_err(aborted)??;
-    describe_group(user, Path(group)).await
+    let moved = task.await.map_err(aborted)??;
+
+    // The seek has succeeded. After an error, a client would repeat it, and a distance would move the group twice.
+    let active = pauses::active(&user, &group);
+    let described = describe_group(user, Path(group)).await;
+    Ok(described.unwrap_or_else(|_| Json(before.with_unknown_lag(&moved, &active))))
 }
 
 fn by_topic(offsets: &Offsets) -> BTreeMap<String, Positions> {

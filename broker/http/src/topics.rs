@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use alluvium_api::topics::{Cluster, ListedTopic, Node, Topics};
 use alluvium_config::topic_names::is_listed_as_internal;
+use alluvium_formats::offset_spec::OffsetSpec;
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
@@ -172,6 +173,14 @@ struct Trimmed {
     responses((status = 200, body = Trimmed), (status = "default", body = crate::Failure))))]
 async fn trim_topic(user: User, Path(topic): Path<String>, Sent(trim): Sent<Trim>) -> Reply<Trimmed> {
     let topic = previewed(&user, &topic, trim.topic_id.as_deref()).await?;
+    let now_ms = user.broker.clock.now_ms();
+    if let Ok((OffsetSpec { from, .. }, _)) = OffsetSpec::parse(&trim.before, now_ms)
+        && from.is_in_future(now_ms)
+    {
+        let reason = format!("nothing was deleted: {from} is in the future; 'end' deletes all records");
+        return Err(ServiceError::invalid(reason).into());
+    }
+
     let wanted = locate(&user, &topic, trim.partition, &trim.before).await?;
     let starts = locate(&user, &topic, trim.partition, "start").await?;
     let ends = locate(&user, &topic, trim.partition, "end").await?;

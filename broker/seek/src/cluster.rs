@@ -31,13 +31,14 @@ pub trait Cluster {
     /// The offset of the first record at or after a time. It is negative or missing, or the log's end, if there is none.
     async fn offsets_at(&self, partitions: &[TopicPartition], time_ms: i64) -> Result<Offsets, Self::Error>;
 
-    /// Reads a partition from an offset with `read_committed`, until `passed` is full or no record is left.
+    /// Reads a partition from an offset with `read_committed`, while `passed` wants more and the last stable offset is
+    /// not reached. Returns the offset at which it has stopped.
     async fn read(
         &self,
         partition: &TopicPartition,
         from: i64,
         passed: &mut Passed,
-    ) -> Result<(), Self::Error>;
+    ) -> Result<i64, Self::Error>;
 
     async fn partition_count(&self, topic: &str) -> Result<usize, Self::Error>;
 
@@ -50,17 +51,21 @@ pub trait Cluster {
     fn will_retry(&self, error: &Self::Error) -> bool;
 }
 
-/// The records that a skip passes in one partition.
+/// The records that a seek passes in one partition.
 pub struct Passed {
     wanted: u64,
+    /// Records from this offset on are not wanted.
+    end: i64,
+    /// How many offsets an open transaction kept from being read, although more records were wanted.
+    pub(crate) held_back: u64,
     pub(crate) count: u64,
     pub(crate) first: Option<NextRecord>,
     pub(crate) last_offset: Option<i64>,
 }
 
 impl Passed {
-    pub(crate) fn new(wanted: u64) -> Self {
-        Self { wanted, count: 0, first: None, last_offset: None }
+    pub(crate) fn new(wanted: u64, end: i64) -> Self {
+        Self { wanted, end, held_back: 0, count: 0, first: None, last_offset: None }
     }
 
     /// How many more records are wanted.
@@ -68,10 +73,15 @@ impl Passed {
         self.wanted - self.count
     }
 
+    /// Whether a read that has reached this offset should go on.
+    pub fn wants_more(&self, offset: i64) -> bool {
+        self.missing() > 0 && offset < self.end
+    }
+
     /// Takes the next records of the partition, and ignores those that are not wanted.
     pub fn extend(&mut self, records: &[ConsumedRecord]) {
         for record in records {
-            if self.missing() == 0 {
+            if !self.wants_more(record.offset) {
                 return;
             }
 

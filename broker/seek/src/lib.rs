@@ -11,9 +11,10 @@
 //! - A running group's plan is made again once its members have given up the partitions, so that it is exact.
 //! - A skip passes the record that was shown, and an undo goes in the direction that was shown.
 //!
-//! Reading order: `cluster`, `planner`, `plan`, `pauses`, `live`.
+//! Reading order: `cluster`, `counting`, `planner`, `plan`, `pauses`, `live`.
 
 mod cluster;
+mod counting;
 mod live;
 mod pauses;
 mod plan;

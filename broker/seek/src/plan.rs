@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use alluvium_api::seeks::Jump;
 use alluvium_formats::{printable, topic_partition::TopicPartition};
 
-use crate::{Offsets, Refusal, Request, Target};
+use crate::{Offsets, Refusal, Request, Target, counting::Count};
 
 /// How many partitions or members a sentence names.
 const MAX_NAMED: usize = 5;
@@ -16,8 +16,8 @@ pub struct Plan {
     pub jumps: Vec<Jump>,
     /// Where the seek cannot go back as far as was asked.
     pub warnings: Vec<String>,
-    /// The number of offsets before the new one, in partitions where the group has no commit although it reads the topic.
-    pub(crate) passed_uncommitted: BTreeMap<TopicPartition, u64>,
+    /// The records before the new offset, in partitions where the group has no commit although it reads the topic.
+    pub(crate) passed_uncommitted: BTreeMap<TopicPartition, Count>,
 }
 
 impl Plan {
@@ -34,8 +34,7 @@ impl Plan {
     pub fn effects(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for jump in self.jumps.iter().filter(|jump| replays(jump) || skips(jump)) {
-            let effect = effect(jump.replayed.unwrap_or(0), jump.skipped.unwrap_or(0));
-            lines.push(format!("{}: {effect}", partition_of(jump)));
+            lines.push(format!("{}: {}", partition_of(jump), effect(std::slice::from_ref(jump))));
         }
         lines
     }
@@ -46,9 +45,7 @@ impl Plan {
             return None;
         }
 
-        let replayed = self.jumps.iter().filter_map(|jump| jump.replayed).sum();
-        let skipped = self.jumps.iter().filter_map(|jump| jump.skipped).sum();
-        Some(effect(replayed, skipped))
+        Some(effect(&self.jumps))
     }
 
     /// The warning about partitions without a commit, where nobody knows how far the group has read.
@@ -58,10 +55,16 @@ impl Plan {
         }
 
         let names: Vec<String> = self.passed_uncommitted.keys().map(ToString::to_string).collect();
+        let mut unread = Count::default();
+        for count in self.passed_uncommitted.values() {
+            unread.add(*count);
+        }
+
+        let article = if unread.is_upper_bound { "" } else { "the " };
         Some(format!(
-            "group '{group}' has no committed offset in {}: it may not have read the {} before its new offsets there.",
+            "group '{group}' has no committed offset in {}: it may not have read {article}{} before its new offsets there.",
             listed(&names),
-            count_of(self.passed_uncommitted.values().sum(), "record")
+            in_words(unread)
         ))
     }
 
@@ -94,6 +97,7 @@ impl Plan {
                 jump.to = committed;
                 jump.replayed = Some(0);
                 jump.skipped = Some(0);
+                jump.upper_bound = false;
             }
         }
         Ok(())
@@ -112,13 +116,29 @@ fn skips(jump: &Jump) -> bool {
     jump.skipped.is_some_and(|count| count > 0)
 }
 
-fn effect(replayed: u64, skipped: u64) -> String {
-    match (replayed, skipped) {
-        (0, 0) => "neither replays nor skips records".to_owned(),
-        (_, 0) => format!("replays {}", count_of(replayed, "record")),
-        (0, _) => format!("skips {}", count_of(skipped, "record")),
-        _ => format!("replays {} and skips {}", count_of(replayed, "record"), count_of(skipped, "record")),
+fn effect(jumps: &[Jump]) -> String {
+    let mut replayed = Count::default();
+    let mut skipped = Count::default();
+    for jump in jumps {
+        let is_upper_bound = jump.upper_bound;
+        if replays(jump) {
+            replayed.add(Count { records: jump.replayed.unwrap_or(0), is_upper_bound });
+        } else if skips(jump) {
+            skipped.add(Count { records: jump.skipped.unwrap_or(0), is_upper_bound });
+        }
     }
+
+    match (replayed.records, skipped.records) {
+        (0, 0) => "neither replays nor skips records".to_owned(),
+        (_, 0) => format!("replays {}", in_words(replayed)),
+        (0, _) => format!("skips {}", in_words(skipped)),
+        _ => format!("replays {} and skips {}", in_words(replayed), in_words(skipped)),
+    }
+}
+
+fn in_words(count: Count) -> String {
+    let mark = if count.is_upper_bound { "up to " } else { "" };
+    format!("{mark}{}", count_of(count.records, "record"))
 }
 
 pub(crate) fn count_of(count: u64, noun: &str) -> String {

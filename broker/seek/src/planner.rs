@@ -8,10 +8,10 @@ use alluvium_formats::{
     topic_partition::TopicPartition,
 };
 
-use crate::{Cluster, Offsets, Passed, Plan, Refusal};
-
-/// How far another clock's "now" may be ahead, without being a time in the future.
-const MAX_SKEW_MS: i64 = 5_000;
+use crate::{
+    Cluster, Offsets, Plan, Refusal,
+    counting::{Count, Counter, pass, start_of_last},
+};
 
 pub enum Target {
     /// A place or a distance that applies to each of the partitions, or with `None` to those with a committed offset.
@@ -44,17 +44,25 @@ impl Standing<'_> {
         self.committed.map_or(self.log.start, |committed| committed.max(self.log.start))
     }
 
-    fn jump(&self, to: i64) -> Jump {
-        let position = self.committed.map(|_| self.position());
-        let is_moved = self.committed != Some(to);
-        let distance = |from: i64, to: i64| if is_moved && from < to { to.abs_diff(from) } else { 0 };
+    /// The offsets that the group reads again or passes, if it moves to `to`.
+    fn crossed(&self, to: i64) -> Range<i64> {
+        let position = self.position().min(self.log.end);
+        let is_moved = self.committed.is_some_and(|committed| committed != to);
+        if is_moved { position.min(to)..position.max(to) } else { to..to }
+    }
+
+    /// `count` has the records that the move crosses.
+    fn jump(&self, to: i64, count: Count) -> Jump {
+        let is_back = to < self.position();
+        let (replayed, skipped) = if is_back { (count.records, 0) } else { (0, count.records) };
         Jump {
             topic: self.partition.topic.to_string(),
             partition: self.partition.partition,
             from: self.committed,
             to,
-            replayed: position.map(|position| distance(to, position)),
-            skipped: position.map(|position| distance(position, to)),
+            replayed: self.committed.and(Some(replayed)),
+            skipped: self.committed.and(Some(skipped)),
+            upper_bound: count.is_upper_bound,
             next: None,
         }
     }
@@ -69,7 +77,7 @@ impl Request {
     pub async fn plan<C: Cluster>(&self, cluster: &C) -> Result<Plan, C::Error> {
         let time_ms = self.time_ms();
         if let Some(time_ms) = time_ms
-            && time_ms > self.now_ms.saturating_add(MAX_SKEW_MS)
+            && Bound::Time(time_ms).is_in_future(self.now_ms)
         {
             return Err(cluster.error(Refusal::FutureTime { time_ms }));
         }
@@ -89,6 +97,7 @@ impl Request {
         let read_topics: BTreeSet<&str> = committed.keys().map(|partition| &*partition.topic).collect();
 
         let mut plan = Plan::default();
+        let mut counter = Counter::new();
         for (partition, log) in logs {
             let standing =
                 Standing { partition: &partition, committed: committed.get(&partition).copied(), log };
@@ -98,7 +107,7 @@ impl Request {
                 continue;
             }
 
-            let wanted = self.wanted(&standing, &by_time);
+            let wanted = self.wanted(cluster, &standing, &by_time).await?;
             let to = self.destination(&standing, wanted).map_err(|refusal| cluster.error(refusal))?;
             let Range { start, end } = standing.log;
             if to > wanted {
@@ -106,9 +115,14 @@ impl Request {
                     .push(format!("{partition} has the offsets {start} to {end}, so {wanted} becomes {to}"));
             }
             if standing.committed.is_none() && to > start && read_topics.contains(&*partition.topic) {
-                plan.passed_uncommitted.insert(partition.clone(), to.abs_diff(start));
+                let unread = counter.count(cluster, &partition, start..to).await;
+                if unread.records > 0 {
+                    plan.passed_uncommitted.insert(partition.clone(), unread);
+                }
             }
-            plan.jumps.push(standing.jump(to));
+
+            let count = counter.count(cluster, &partition, standing.crossed(to)).await;
+            plan.jumps.push(standing.jump(to, count));
         }
         Ok(plan)
     }
@@ -154,17 +168,33 @@ impl Request {
     }
 
     /// The offset that the target names, which the partition may lack.
-    fn wanted(&self, standing: &Standing<'_>, by_time: &Offsets) -> i64 {
+    async fn wanted<C: Cluster>(
+        &self,
+        cluster: &C,
+        standing: &Standing<'_>,
+        by_time: &Offsets,
+    ) -> Result<i64, C::Error> {
+        let partition = standing.partition;
         let Range { start, end } = standing.log;
-        match &self.target {
-            Target::Offsets(offsets) | Target::Undo(offsets) => offsets[standing.partition],
-            Target::Place { place: SeekTarget::Shift(distance), .. } => {
-                standing.position().saturating_add(*distance).min(end).max(start)
+        let place = match &self.target {
+            Target::Offsets(offsets) | Target::Undo(offsets) => return Ok(offsets[partition]),
+            Target::Place { place, .. } => *place,
+        };
+
+        let position = standing.position().min(end);
+        match place {
+            SeekTarget::Shift(distance @ ..0) => {
+                start_of_last(cluster, partition, start..position, distance.unsigned_abs()).await
             }
-            Target::Place { place: SeekTarget::Bound(bound), .. } => {
+            // A distance forwards gets here only with `back_only`, which leaves the group where it is.
+            SeekTarget::Shift(_) => Ok(position),
+            SeekTarget::Bound(Bound::BeforeEnd(count @ 1..)) => {
+                start_of_last(cluster, partition, start..end, count.unsigned_abs()).await
+            }
+            SeekTarget::Bound(bound) => {
                 // Retention may have overtaken the time's offset since it was looked up.
-                let found = by_time.get(standing.partition).filter(|offset| **offset >= 0);
-                bound.resolve((start, end), found.map_or(-1, |offset| start.max(*offset)))
+                let found = by_time.get(partition).filter(|offset| **offset >= 0);
+                Ok(bound.resolve((start, end), found.map_or(-1, |offset| start.max(*offset))))
             }
         }
     }
@@ -189,11 +219,12 @@ impl Request {
 /// Passes the next `count` records that the group would get, or as many as there are.
 async fn skip<C: Cluster>(cluster: &C, standing: &Standing<'_>, count: u64) -> Result<Jump, C::Error> {
     let from = standing.position();
-    let mut passed = Passed::new(count);
-    if from < standing.log.end {
-        cluster.read(standing.partition, from, &mut passed).await?;
+    let passed = pass(cluster, standing.partition, from..standing.log.end, count).await?;
+    if passed.held_back > 0 {
+        let partition = standing.partition.clone();
+        return Err(cluster.error(Refusal::OpenTransaction { partition, readable: passed.count }));
     }
 
     let to = passed.last_offset.map_or(from, |last| last + 1);
-    Ok(Jump { skipped: Some(passed.count), next: passed.first, ..standing.jump(to) })
+    Ok(Jump { skipped: Some(passed.count), next: passed.first, ..standing.jump(to, Count::default()) })
 }

@@ -23,6 +23,11 @@ pub enum Refusal {
     NothingToCountFrom {
         partition: TopicPartition,
     },
+    /// A skip can read only so many records, which are fewer than it is to pass.
+    OpenTransaction {
+        partition: TopicPartition,
+        readable: u64,
+    },
     /// The group has moved on, so a skip would pass another record than was shown. `None` is no record.
     OtherRecord {
         partition: TopicPartition,
@@ -63,6 +68,10 @@ impl Refusal {
             Self::NothingToCountFrom { partition } => {
                 format!("group '{group}' has no committed offset in {partition} to count from")
             }
+            Self::OpenTransaction { partition, readable } => format!(
+                "nothing was moved: an open transaction holds back the records of {partition}, and group '{group}' has {} to skip before it",
+                count_of(*readable, "record")
+            ),
             Self::OtherRecord { partition, shown, next } => format!(
                 "nothing was moved: group '{group}' has read on in {partition}, where its next record was {} and is now {}",
                 RecordAt(*shown),

@@ -57,7 +57,7 @@ pub(crate) struct SeekArgs {
     /// The group
     #[arg(value_name = "GROUP")]
     group: String,
-    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), +N to skip the next N records, or -N to go back N offsets
+    /// start, end, an offset, @TIME (@2026-11-21T09:00Z, @-2h), +N to skip the next N records, or -N to replay the last N
     #[arg(long, value_name = "PLACE", allow_hyphen_values = true)]
     to: Option<String>,
     /// Copy the committed offsets of another group
@@ -244,8 +244,8 @@ async fn seek(
     let selection = Selection::parse(&arguments.topics, &arguments.partitions)?;
     let destination = arguments.destination(now_ms)?;
 
-    let cluster =
-        KafkaCluster::discover(Client::connect(&context.settings).await?, group, Kind::Consumer).await?;
+    let connected = Client::connect(&context.settings).await?;
+    let cluster = KafkaCluster::discover(connected, group, Kind::Consumer, arguments.max_wait).await?;
     let client = &*cluster.client;
     let place = arguments.uncommitted.place;
     let control = PauseClient::connect(context, group).await.map(|control| control.with_uncommitted(place));
@@ -260,7 +260,7 @@ async fn seek(
 
     let approach = choose_approach(&cluster, arguments, &described, &control, &shown).await?;
     if !consent::accept(context, &arguments.consent, group, &request, &shown).await? {
-        return seek_report(group, &shown, &Codes::new()).print(&context.terminal);
+        return seek_report(context, group, &shown, &Codes::new()).print(&context.terminal);
     }
 
     if approach == Approach::Direct {
@@ -269,7 +269,7 @@ async fn seek(
         if let Ok(control) = &control {
             remind_of_pause(control, &offsets).await;
         }
-        return seek_report(group, &shown, &codes).print(&context.terminal);
+        return seek_report(context, group, &shown, &codes).print(&context.terminal);
     }
 
     let (_, paused) =
@@ -285,7 +285,7 @@ async fn seek(
     if codes.values().all(|code| *code == 0) {
         aftermath.moved = plan.offsets();
     }
-    seek_report(group, &plan, &codes).print(&context.terminal)
+    seek_report(context, group, &plan, &codes).print(&context.terminal)
 }
 
 /// Also warns of what a live seek cannot control. `control` is an error with Kafka, which has no pauses.
@@ -332,7 +332,7 @@ async fn remind_of_pause(control: &PauseClient, moved: &Offsets) {
     }
 }
 
-fn seek_report(group: &str, plan: &Plan, codes: &Codes) -> Report {
+fn seek_report(context: &Context, group: &str, plan: &Plan, codes: &Codes) -> Report {
     let mut report = Report::new(
         "group seek",
         &[
@@ -354,14 +354,22 @@ fn seek_report(group: &str, plan: &Plan, codes: &Codes) -> Report {
             continue;
         }
 
-        report.row(json!({
+        let mut row = json!({
             "topic": jump.topic,
             "partition": jump.partition,
             "now": jump.from,
             "then": jump.to,
             "replayed": jump.replayed,
             "skipped": jump.skipped,
-        }));
+        });
+        if jump.upper_bound {
+            row["upper_bound"] = json!(true);
+        }
+        if jump.upper_bound && context.terminal.is_table() {
+            let field = if jump.replayed > Some(0) { "replayed" } else { "skipped" };
+            row[field] = json!(format!("up to {}", row[field]));
+        }
+        report.row(row);
     }
     report
 }

@@ -23,9 +23,10 @@ const QUEUE_TARGETS = { position: "An offset or a time", distance: "A distance f
 const TARGETS = { ...QUEUE_TARGETS, committed: "Where the group was at a time", undo: "Undo the last seek" };
 
 /** @param {Jump} jump */
-function effect({ replayed, skipped }) {
-  if (replayed) return `replay ${count(replayed)}`;
-  if (skipped) return span("warn", `skip ${count(skipped)}`);
+function effect({ replayed, skipped, upper_bound: isUpperBound }) {
+  const mark = isUpperBound ? "up to " : "";
+  if (replayed) return `replay ${mark}${count(replayed)}`;
+  if (skipped) return span("warn", `skip ${mark}${count(skipped)}`);
   return span("faint", skipped === null ? "unknown" : "no change");
 }
 
@@ -50,6 +51,7 @@ async function destinationOf({ target, to, distance, time }) {
     return { body: { by: Number(value) }, understood: "" };
   }
   const { value, text } = await understand("position", to);
+  if (/^[+-]/.test(value)) throw new Error(`For ${value}, choose the target "${QUEUE_TARGETS.distance}".`);
   return { body: { to: value }, understood: text };
 }
 

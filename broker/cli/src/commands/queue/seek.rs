@@ -57,7 +57,7 @@ pub(super) async fn run(
         place => place,
     };
 
-    let cluster = KafkaCluster::discover(Arc::clone(client), group, Kind::Share).await?;
+    let cluster = KafkaCluster::discover(Arc::clone(client), group, Kind::Share, MAX_WAIT).await?;
     let deadline = Instant::now() + MAX_WAIT;
     let topics: [Arc<str>; 1] = [queue.topic(topic.as_deref()).into()];
     let all = retry(&cluster, deadline, || client.partitions(&topics)).await?;

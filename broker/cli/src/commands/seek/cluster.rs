@@ -1,6 +1,6 @@
 //! Gives a seek its view of the cluster, through Kafka's protocol.
 
-use std::{cell::RefCell, collections::BTreeMap, ops::Range, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use alluvium_cli_terminal::notice::note;
 use alluvium_client::{
@@ -44,9 +44,17 @@ pub(crate) struct KafkaCluster {
 
 impl KafkaCluster {
     /// Learns of all brokers, so that the seek outlasts the one that `client` has begun with.
-    pub(crate) async fn discover(client: Arc<Client>, group: &str, kind: Kind) -> Result<Self, Failure> {
-        client.outlast_failovers();
+    pub(crate) async fn discover(
+        client: Arc<Client>,
+        group: &str,
+        kind: Kind,
+        max_wait: Duration,
+    ) -> Result<Self, Failure> {
+        client.retry_for(max_wait);
         client.metadata(Some(&[])).await?;
+
+        // The seek repeats a step that fails, and says why. A step has several requests, so each gets a part of the wait.
+        client.retry_for(client.timeout().min(max_wait / 10));
         Ok(Self { client, group: group.to_owned(), kind, noted: RefCell::default() })
     }
 
@@ -156,14 +164,14 @@ impl Cluster for KafkaCluster {
         self.client.list_offsets(&wanted).await
     }
 
-    async fn read(&self, partition: &TopicPartition, from: i64, passed: &mut Passed) -> Result<(), Failure> {
+    async fn read(&self, partition: &TopicPartition, from: i64, passed: &mut Passed) -> Result<i64, Failure> {
         let end = self.last_stable_offset(partition).await?;
         let options = FetchOptions { read_committed: true, ..FetchOptions::default() };
         let mut fetcher =
             Fetcher::start(Arc::clone(&self.client), Offsets::from([(partition.clone(), from)]), options);
 
         let mut position = from;
-        while position < end && passed.missing() > 0 {
+        while position < end && passed.wants_more(position) {
             let Ok(Some(fetched)) = timeout(consumer::TIMEOUT, fetcher.next()).await else {
                 let message = format!("{partition} returns no records at offset {position}");
                 return Err(Failure::local(Exit::Unreachable, "UNREACHABLE", partition.to_string(), message));
@@ -173,7 +181,7 @@ impl Cluster for KafkaCluster {
             passed.extend(&fetched.records);
             position = fetched.next_offset;
         }
-        Ok(())
+        Ok(position)
     }
 
     async fn partition_count(&self, topic: &str) -> Result<usize, Failure> {
@@ -236,6 +244,8 @@ pub(crate) fn failure_of(group: &str, refusal: &Refusal) -> Failure {
         Refusal::NothingToCountFrom { .. } => {
             Failure::usage("--to", message).hint("name the offset, as in --to 42")
         }
+        Refusal::OpenTransaction { .. } => Failure::local(Exit::Failed, "OPEN_TRANSACTION", group, message)
+            .hint("repeat the seek when the transaction has ended, or name the offset, as in --to 42"),
         Refusal::OtherRecord { .. } => Failure::local(Exit::Failed, "GROUP_MOVED", group, message)
             .hint(format!("hold the group with 'alluvium group pause {group}', and repeat the seek")),
         Refusal::HasMembers { members } => Failure::kafka(has_members, group, message)

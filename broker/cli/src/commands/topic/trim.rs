@@ -69,8 +69,14 @@ pub(crate) struct TrimArgs {
 
 impl TrimArgs {
     fn bound(&self, now_ms: i64) -> Result<Bound, Failure> {
-        parse_position("--before", &self.before, now_ms)
-            .map_err(|failure| failure.hint("1000, @2026-02-14, @-7d, -1000 or end"))
+        let bound = parse_position("--before", &self.before, now_ms)
+            .map_err(|failure| failure.hint("1000, @2026-02-14, @-7d, -1000 or end"))?;
+        if bound.is_in_future(now_ms) {
+            let message = format!("nothing was deleted: {bound} is in the future");
+            return Err(Failure::usage("--before", message)
+                .hint("check the time zone; --before end deletes all records"));
+        }
+        Ok(bound)
     }
 }
 

@@ -1,10 +1,11 @@
-//! Plans and runs seeks. A plan requires DESCRIBE on the group and its topics, and that of a skip also READ on the topic.
+//! Plans and runs seeks. A plan requires DESCRIBE on the group and its topics, and that of a distance also READ on the topic.
+//! Without READ, the figures of other plans are upper bounds.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use alluvium_api::{pauses::Uncommitted, seeks::Jump};
 use alluvium_formats::{
-    offset_spec::{OffsetSpec, SeekTarget},
+    offset_spec::{Bound, OffsetSpec, SeekTarget},
     topic_partition::TopicPartition,
 };
 use alluvium_protocol::ErrorCode;
@@ -30,7 +31,7 @@ use super::cluster::{LocalCluster, partition_of};
 pub enum Destination {
     /// An offset expression, or offsets by partition as in `0:12,1:40`.
     Position(String),
-    /// Records to skip, or if negative offsets to go back.
+    /// Records to skip, or if negative to replay.
     Distance(i64),
     Offsets(Offsets),
     /// The offsets that the group had committed at this time.
@@ -111,24 +112,28 @@ pub async fn plan(caller: &Caller, group: &str, seek: Seek) -> Result<Planned, S
     })
 }
 
-/// Moves all offsets or none. Requires READ on the group and its topics, and for a live seek the permission to pause.
+/// Moves all offsets or none, and returns them. Requires READ on the group and its topics, and for a live seek the
+/// permission to pause.
 ///
 /// Do not cancel this, or the partitions stay paused until the pause expires.
-pub async fn run(planned: Planned, is_live: bool, max_wait: Duration) -> Result<(), ServiceError> {
+pub async fn run(planned: Planned, is_live: bool, max_wait: Duration) -> Result<Offsets, ServiceError> {
     let approach = planned.approach(is_live)?;
     let Planned { request, plan, cluster, shown, .. } = planned;
     if approach == Approach::Direct {
-        return cluster.commit(&plan.offsets()).await;
+        let offsets = plan.offsets();
+        cluster.commit(&offsets).await?;
+        return Ok(offsets);
     }
 
     let mut paused = PausedSeek::new(cluster.clone(), max_wait);
-    let mut result = Ok(());
+    let mut held = Ok(());
     if approach == Approach::Live {
-        result = paused.pause(&cluster, &request, &plan).await;
+        held = paused.pause(&cluster, &request, &plan).await;
     }
-    if result.is_ok() {
-        result = paused.commit(&cluster, &request, &plan, shown.as_deref()).await.map(drop);
-    }
+    let result = match held {
+        Ok(()) => paused.commit(&cluster, &request, &plan, shown.as_deref()).await,
+        Err(error) => Err(error),
+    };
 
     if let Err((error, _)) = paused.resume(&cluster).await {
         let group = cluster.group.as_str();
@@ -138,7 +143,7 @@ pub async fn run(planned: Planned, is_live: bool, max_wait: Duration) -> Result<
             "a group stays paused after a seek, until the pause expires"
         );
     }
-    result
+    result.map(|(committed, ())| committed.offsets())
 }
 
 /// Fails if an earlier pause would keep the scopes paused at `until_ms`. Requires DESCRIBE on the group.
@@ -210,9 +215,14 @@ impl Seek {
                 }
                 let Ok((OffsetSpec { from, to: None }, _)) = OffsetSpec::parse(text, now_ms) else {
                     return Err(ServiceError::invalid(format!(
-                        "'{text:.100}' is not a valid position: use start, end, 10, -5, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
+                        "'{text:.100}' is not a valid position: use start, end, 10, @2026-02-14T08:00Z, @-1h or 0:12,1:40"
                     )));
                 };
+                if matches!(from, Bound::AfterStart(_) | Bound::BeforeEnd(_)) {
+                    return Err(ServiceError::invalid(format!(
+                        "'{text:.100}' does not say where it counts from: use 'by' for a distance from the committed offset, or in 'to' start, end, an offset or a time"
+                    )));
+                }
                 SeekTarget::Bound(from)
             }
         };

@@ -17,7 +17,7 @@ use alluvium_service_queues::queues::api::routed as queues;
 use consumer_groups::pause::{Pause, Pauses, Scope};
 use tokio::time::Instant;
 
-/// How long a skip may read one partition.
+/// How long a seek may read one partition.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const RECORDS_PER_READ: u64 = 1000;
 
@@ -104,7 +104,7 @@ impl Cluster for LocalCluster {
         partition: &TopicPartition,
         from: i64,
         passed: &mut Passed,
-    ) -> Result<(), ServiceError> {
+    ) -> Result<i64, ServiceError> {
         let caller = &self.caller;
         let topic = find(caller, &partition.topic, /* auto_create */ false).await?;
         let reads_committed = true;
@@ -113,21 +113,24 @@ impl Cluster for LocalCluster {
                 .await?;
 
         let deadline = Instant::now() + READ_TIMEOUT;
-        while passed.missing() > 0 {
+        let mut position = from;
+        while passed.wants_more(position) {
             if Instant::now() >= deadline {
                 let reason =
                     format!("counting that many records of {partition} takes too long: name the offset");
                 return Err(ServiceError::invalid(reason));
             }
 
-            let before = cursor.positions.clone();
             let limit = passed.missing().min(RECORDS_PER_READ) as usize;
             passed.extend(&cursor.next(caller, limit, Duration::ZERO).await?);
-            if cursor.positions == before {
+
+            let reached = cursor.positions.get(&partition.partition).copied().unwrap_or(position);
+            if reached == position {
                 break;
             }
+            position = reached;
         }
-        Ok(())
+        Ok(position)
     }
 
     async fn partition_count(&self, topic: &str) -> Result<usize, ServiceError> {
@@ -166,6 +169,7 @@ impl Cluster for LocalCluster {
             Refusal::NothingCommitted
             | Refusal::NoSuchOffset { .. }
             | Refusal::FutureTime { .. }
+            | Refusal::OpenTransaction { .. }
             | Refusal::NothingToCountFrom { .. }
             | Refusal::PausedLonger { .. } => ServiceError::invalid(message),
         }
