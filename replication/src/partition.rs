@@ -408,6 +408,12 @@ impl Partition {
         lock(&self.producers).knows(producer)
     }
 
+    /// Whether the log is known never to have held a transaction marker. A replica that has restarted, or received a
+    /// snapshot, cannot know that.
+    pub fn never_had_markers(&self) -> bool {
+        lock(&self.producers).never_had_markers()
+    }
+
     /// Forgets producers that wrote nothing since `before_ms`.
     pub fn expire_producers(&self, before_ms: i64) {
         lock(&self.producers).expire(before_ms);

@@ -57,7 +57,17 @@ fn an_unexamined_gap_is_a_loss_only_if_markers_cannot_explain_it() {
         }
     });
     assert_eq!(column("lag-quiet", "lost"), json!([0]));
-    run_ok("group lag lag-quiet --max 0");
+    assert_eq!(status("lag-quiet"), "possibly_lost");
+    let checked = run("group lag lag-quiet --max 0");
+    assert!(checked.code == 6 && checked.stdout.contains("possibly 1"), "{checked:?}");
+
+    // Other topics have transactions, but this one has never had any.
+    create(&mut wire, "lag-single", 1, &[]);
+    run_ok("produce lag-single only");
+    run_ok("topic trim lag-single --before 1 --yes");
+    site.commit("lag-single", "lag-single", 0);
+    assert_eq!(column("lag-single", "lost"), json!([1]));
+    assert_eq!(status("lag-single"), "lost_records");
 
     create(&mut wire, "lag-plain", 1, &[]);
     assert_eq!(run_with(shared(), "produce lag-plain", "a\nb\nc\n").code, 0);
@@ -92,6 +102,34 @@ fn offsets_compacted_under_an_earlier_policy_are_not_lag() {
         let mut printed: Value = serde_json::from_str(&site.ok("group lag pricing -O json")).expect("JSON");
         printed["data"][0]["lag"].take() == stored()
     });
+}
+
+#[test]
+fn the_list_and_the_metrics_count_a_long_backlog_and_mark_a_bound() {
+    let broker = Broker::ephemeral();
+    let site = Site::at(&broker.bootstrap);
+    let mut wire = Wire::open(&broker.bootstrap);
+    let id = create(&mut wire, "orders", 1, &[]);
+    let listed = || {
+        let list = ok(&broker.http, "GET /v1/stats/groups", Value::Null);
+        let groups = list["groups"].as_array().expect("groups");
+        groups
+            .iter()
+            .map(|group| json!([group["name"], group["lag"], group["upper_bound"]]))
+            .collect::<Value>()
+    };
+
+    assert_eq!(run_with(&broker.bootstrap, "produce orders", &"x\n".repeat(12_000)).code, 0);
+    let mut producer = Transactional::begin(&mut wire, "orders");
+    assert_eq!(producer.produce(&mut wire, 12, ("orders", id), "a"), 0);
+    site.commit("alluvium-copy.orders", "orders", 0);
+    site.commit("billing", "orders", 0);
+    eventually("the open transaction is a bound", || listed() == json!([["billing", 12_001, true]]));
+    let metrics = http_get(&broker.admin, "/metrics");
+    assert!(metrics.contains("_upper_bound_partitions{group=\"billing\"} 1"), "{metrics}");
+
+    assert_eq!(producer.end(&mut wire, 5, false), 0);
+    eventually("the backlog is counted", || listed() == json!([["billing", 12_000, false]]));
 }
 
 #[test]

@@ -267,6 +267,13 @@ fn the_progress_of_a_redrive_is_not_lag() {
     let listed = |field| each(&get(base, "stats/groups?topic=mail.dead&filter=redrive")["groups"], field);
     eventually("the lag is sampled", || listed("name") == json!(["mail.redrive", "other.redrive"]));
     assert_eq!(listed("lag"), json!([null, 1]));
+
+    let metrics = crate::support::broker::http_get(&broker.admin, "/metrics");
+    for (group, is_redrive) in [("mail.redrive", true), ("other.redrive", false)] {
+        let status = get(base, &format!("groups/{group}/lag"))["progress"]["status"].clone();
+        let may_alert = metrics.contains(&format!("_lost_records{{group=\"{group}\"}}"));
+        assert_eq!((status == "redrive", may_alert), (is_redrive, !is_redrive), "{group}");
+    }
 }
 
 #[test]

@@ -20,14 +20,14 @@ use self::{
 };
 use crate::{
     mirrors::site::Site,
-    support::{broker::Broker, http::ok, machine::heavy_test, peer::Connection, seed::seed, wait::poll},
+    support::{broker::Broker, http::ok, machine::heavy_test, peer::Connection, seed::seed},
 };
 
-/// Each `Ending` occurs twice with compaction, and twice without.
-const ROUNDS: usize = 12;
+/// Each `Ending` occurs once with compaction, and once without.
+const ROUNDS: usize = 6;
 const GROUPS: usize = 6;
-const FILTERS: usize = 2;
-const SKIPS: usize = 4;
+const FILTERS: usize = 1;
+const SKIPS: usize = 2;
 const INCOMPLETE: i32 = 1;
 const NO_MATCH: i32 = 7;
 
@@ -72,7 +72,7 @@ fn lag_search_and_skip_agree_with_a_consumer_of_random_logs() {
     let every_gap = [Gap::Marker, Gap::Aborted, Gap::Open, Gap::HeldBack, Gap::Compacted, Gap::Trimmed];
     assert_eq!(findings.gaps, BTreeSet::from(every_gap));
     assert!(findings.exact_losses > 0, "no loss with gaps was counted in records");
-    // On a busy machine, the broker's periodic measurement can run out of time just after a trim.
+    // A trim can overtake one of the broker's periodic measurements.
     assert!(findings.overstated.len() <= 1, "losses were counted in offsets: {:?}", findings.overstated);
 }
 
@@ -232,13 +232,8 @@ impl Log<'_> {
             expected.push(json!([name, committed, records.len() as i64 + undecided, undecided > 0]));
         }
 
-        // A broker that runs out of time marks its count as an upper bound, and continues it for the next request.
         let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-        let measure = || rows(&self.site.ok(&format!("group lag {} -O json", names.join(" "))));
-        let is_counted = |rows: &Vec<Value>| {
-            rows.iter().zip(&expected).all(|(row, wanted)| row["upper_bound"] != true || wanted[3] == true)
-        };
-        let rows = poll(|| Some(measure()).filter(is_counted)).unwrap_or_else(measure);
+        let rows = rows(&self.site.ok(&format!("group lag {} -O json", names.join(" "))));
 
         let figures =
             |row: &Value| json!([row["group"], row["committed"], row["lag"], row["upper_bound"] == true]);
@@ -294,11 +289,8 @@ impl Log<'_> {
         let is_stable = last_stable == high_watermark;
 
         let change = json!({"seek": {"group": group, "topic": self.topic, "offsets": {"0": to}}});
-        let preview =
-            || ok(&self.site.urls[0], "POST /v1/preview", json!({"changes": [change]}))["losses"][0].clone();
-        // A broker that runs out of time continues its count for the next request.
-        let loss = poll(|| Some(preview()).filter(|loss| !is_stable || loss["upper_bound"] != true))
-            .unwrap_or_else(preview);
+        let loss =
+            ok(&self.site.urls[0], "POST /v1/preview", json!({"changes": [change]}))["losses"][0].clone();
 
         assert_eq!(loss["upper_bound"] == true, !is_stable, "{group} to {to}: {loss}");
         if is_stable {

@@ -120,7 +120,7 @@ fn a_partition_without_a_commit_is_read_from_its_start_if_it_has_later_records()
     let described: Value = serde_json::from_str(&clone.ok("group describe job -O json")).expect("JSON");
     let rows = described["data"].as_array().expect("rows");
     let offsets: Vec<_> = rows.iter().map(|row| json!([row["partition"], row["committed"]])).collect();
-    assert_eq!(offsets, [json!([0, 1]), json!([1, 0])], "{described}");
+    assert_eq!(offsets, [json!([0, 1]), json!([1, 0]), json!([2, null])], "{described}");
 }
 
 #[test]

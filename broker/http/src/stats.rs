@@ -1,6 +1,6 @@
 //! Endpoints for the current sizes, rates and lag of topics and groups.
 
-use std::{cmp::Ordering, collections::HashSet};
+use std::cmp::Ordering;
 
 use alluvium_api::pauses::PauseEntry;
 use alluvium_config::topic_names::is_listed_as_internal;
@@ -8,7 +8,6 @@ use alluvium_service::operations::{
     amqp::names::name_of,
     groups::pauses::{self, Pauses},
     monitoring::{self, GroupStatus, PartitionStatus, TopicStatus, Traffic},
-    queues::redrive::redrive_group,
 };
 use axum::Json;
 use serde::{Deserialize, Serialize};
@@ -328,6 +327,8 @@ struct GroupStats {
     /// Whether `lag` and `behind_ms` omit a partition that is offline, or has records but no committed offset. Such a
     /// group is sorted as if it lagged most.
     partial: bool,
+    /// Whether `lag` includes offsets that were not examined, or records of an open transaction.
+    upper_bound: bool,
     /// The pauses that are in effect.
     pauses: Vec<PauseEntry>,
     /// The `name` and `vhost` of an AMQP queue. Filtering and sorting by name use this name too.
@@ -353,8 +354,6 @@ impl GroupStats {
 async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply<GroupList> {
     let all = monitoring::groups(&user).await?;
     let is_selected = name_filter(query.filter.as_deref());
-    let queues = all.groups.iter().filter(|(_, status)| is_queue(status));
-    let redrive_groups: HashSet<_> = queues.map(|(name, _)| redrive_group(name)).collect();
 
     let mut groups = Vec::new();
     for (name, mut status) in all.groups {
@@ -380,9 +379,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             continue;
         }
 
-        // A redrive group's offsets only record which dead letters were sent back to their queue, so it has no lag.
-        let is_redrive = !is_queue(&status) && status.members == 0 && redrive_groups.contains(&name);
-        let lags = if is_redrive { &[] } else { &status.lags[..] };
+        let lags = if status.is_redrive { &[] } else { &status.lags[..] };
         groups.push(GroupStats {
             name,
             kind: status.kind,
@@ -392,6 +389,7 @@ async fn list_group_stats(user: User, Query(query): Query<GroupParams>) -> Reply
             lag: lags.iter().map(|lag| lag.lag).reduce(i64::saturating_add),
             behind_ms: lags.iter().map(|lag| lag.behind_ms).max(),
             partial: lags.iter().any(|lag| lag.is_partial),
+            upper_bound: lags.iter().any(|lag| lag.is_upper_bound),
             pauses,
             amqp,
         });

@@ -215,7 +215,7 @@ pub mod queues {
 
     pub mod redrive {
         pub use alluvium_service_queues::queues::api::redrive::{
-            Selection, Sent, Totals, has_pending, progress, redrive, redrive_group,
+            Selection, Sent, Totals, has_pending, progress, redrive,
         };
     }
 

@@ -241,6 +241,8 @@ pub(crate) struct Producers {
     in_flight: HashMap<i64, VecDeque<InFlight>>,
     verifications: VerificationState,
     rejections: Rejections,
+    /// Whether this state has seen every batch since the log was empty, and none was a transaction marker.
+    never_had_markers: bool,
 }
 
 /// How far a producer has written, committed or not. Each of its batches and markers changes this.
@@ -398,6 +400,7 @@ impl Producers {
 
     /// Applies a transaction marker.
     pub(crate) fn end_transaction(&mut self, header: &BatchHeader, marker: Marker, now_ms: i64) {
+        self.never_had_markers = false;
         self.committed.end_transaction(header, marker, now_ms);
         self.verifications.ending.remove(&header.producer_id);
     }
@@ -496,6 +499,14 @@ impl Producers {
     /// Whether the producer has a batch here, committed or in flight.
     pub(crate) fn knows(&self, producer: i64) -> bool {
         self.has_written(producer) || self.in_flight.contains_key(&producer)
+    }
+
+    pub(crate) fn of_empty_log() -> Self {
+        Self { never_had_markers: true, ..Self::default() }
+    }
+
+    pub(crate) fn never_had_markers(&self) -> bool {
+        self.never_had_markers
     }
 
     /// Starts with the committed state of a recovered log.

@@ -168,7 +168,10 @@ fn recovered(
                 None => producers_at(at, &state.directory(), log, files, now_ms)?,
             }
         }
-        None => ProducerState::default(),
+        None => {
+            marks.unstable = None;
+            return Ok((marks, Producers::of_empty_log()));
+        }
     };
     marks.unstable = producers.first_unstable_offset();
 

@@ -15,7 +15,8 @@ const HOT_SHARE: f64 = 0.7;
 /// What a verdict needs besides the lag.
 #[derive(Default)]
 pub struct Circumstances<'a> {
-    pub group: &'a str,
+    /// Whether the group's offsets only record which dead letters were sent back to their queue.
+    pub is_redrive: bool,
     /// As Kafka names it.
     pub state: &'a str,
     pub members: usize,
@@ -33,6 +34,7 @@ pub enum Status {
     NoOffsets,
     Redrive,
     LostRecords,
+    PossiblyLost,
     CaughtUp,
     Paused,
     NoMembers,
@@ -61,8 +63,9 @@ impl Status {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(feature = "openapi", schema(as = GroupProgress))]
 pub struct Progress {
-    /// `unknown`, `no_offsets`, `redrive`, `lost_records`, `caught_up`, `paused`, `no_members`, `keeps_rebalancing`,
-    /// `rebalancing`, `no_trend`, `not_committing`, `catching_up`, `falling_behind`, `keeping_up` or `not_catching_up`.
+    /// `unknown`, `no_offsets`, `redrive`, `lost_records`, `possibly_lost`, `caught_up`, `paused`, `no_members`,
+    /// `keeps_rebalancing`, `rebalancing`, `no_trend`, `not_committing`, `catching_up`, `falling_behind`, `keeping_up` or
+    /// `not_catching_up`.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub status: Status,
     pub consumed_per_second: Option<f64>,
@@ -109,13 +112,16 @@ fn by_state(partitions: &[PartitionLag], total: &TotalLag, group: &Circumstances
         Status::Unknown
     } else if partitions.iter().all(|partition| partition.committed.is_none()) {
         Status::NoOffsets
-    } else if is_empty && group.group.ends_with(".redrive") {
-        // The broker keeps such a group for a queue whose dead letters it has sent back.
+    } else if group.is_redrive {
         Status::Redrive
     } else if total.lag.is_none() {
         Status::Unknown
     } else if total.lag == Some(0) {
-        if total.lost > 0 { Status::LostRecords } else { Status::CaughtUp }
+        match (total.lost, total.possibly_lost) {
+            (0, 0) => Status::CaughtUp,
+            (0, _) => Status::PossiblyLost,
+            _ => Status::LostRecords,
+        }
     } else if lagging.all(|partition| partition.paused) {
         Status::Paused
     } else if is_empty {

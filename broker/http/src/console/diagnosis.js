@@ -25,6 +25,7 @@ function verdict({ total, progress }) {
     case "caught_up": return say("good", "Caught up.", "It has consumed every record.");
     // The notices of the loss and of the pause explain these.
     case "lost_records":
+    case "possibly_lost":
     case "paused": return null;
     case "no_members": return say("warn", `${records} waiting, and no members.`, `The lag remains until a consumer joins the group.${expiry}`);
     case "keeps_rebalancing": return say("warn", "It keeps rebalancing.", `${progress.rebalances} recent rebalances have interrupted its members; their causes are below.`);
@@ -41,6 +42,6 @@ function verdict({ total, progress }) {
 /** @param {GroupLag} lag */
 export const diagnosis = (lag) => [
   lag.total.lost > 0 && say("bad", `It has lost ${lag.total.lost_upper_bound ? "up to " : ""}${plural(lag.total.lost, "record")}.`, "They were deleted before it read them."),
-  lag.total.possibly_lost > 0 && say("plain", `It had not reached ${plural(lag.total.possibly_lost, "deleted offset")}.`, "So few may have held only transaction markers."),
+  lag.total.possibly_lost > 0 && say("warn", "It may have lost records.", `It had not reached ${plural(lag.total.possibly_lost, "deleted offset")}, which held either records or transaction markers.`),
   verdict(lag),
 ];

@@ -170,7 +170,7 @@ function progressView(page) {
     // A list that does not fit shows the partitions that are furthest behind.
     const shown = partitions.length > limit ? partitions.toSorted((a, b) => (b.lag ?? 1e18) - (a.lag ?? 1e18)).slice(0, limit) : partitions;
     return [
-      pauseNotice(pauses, pause, group),
+      pauseNotice(pauses, pause, { kind, partitions }),
       Boolean(pauses?.length) && pauseWarnings(queue),
       queue ? warnings(queue) : lag && diagnosis(lag),
       summary(name, group, lag, queue, history),

@@ -22,7 +22,10 @@ export function stateBadge({ name, state, members, lag }, history) {
 }
 
 /** @param {GroupRow} group */
-export const lagOf = ({ lag, partial }) => (!partial ? count(lag) : lag ? `≥ ${count(lag)}` : "unknown");
+export function lagOf({ lag, partial, upper_bound: isUpperBound }) {
+  if (partial) return lag && !isUpperBound ? `≥ ${count(lag)}` : "unknown";
+  return `${isUpperBound ? "≤ " : ""}${count(lag)}`;
+}
 
 /** @param {GroupRow} group */
 export const groupLink = (group) => link(path`${group.kind === "share" ? "queues" : "groups"}/${group.name}`, groupLabel(group));

@@ -62,14 +62,19 @@ export function awaited({ waiting_for: members }) {
   return `Waiting for ${some(members.map(({ client, host }) => `${label(client)} on ${host}`))} to commit and give up the partitions.`;
 }
 
-/** @param {Group} group */
+/** @typedef {{ kind: Group["kind"], partitions: { paused?: boolean, lag: number | null, upper_bound?: boolean }[] }} Backlog */
+
+/** @param {Backlog} group */
 function waiting({ kind, partitions }) {
-  const held = sum(partitions, ({ paused, lag }) => (paused ? lag : 0));
+  const paused = partitions.filter((it) => it.paused);
+  const held = sum(paused, ({ lag }) => lag ?? 0);
+  const isUnknown = paused.some(({ lag }) => lag === null);
+  const records = isUnknown ? "An unknown number of records" : `${paused.some((it) => it.upper_bound) ? "Up to " : ""}${plural(held, "record")}`;
   // A queue's own warnings say whether retention applies to it.
-  return held > 0 && ` ${plural(held, "record")} waiting${partitions.every(({ paused }) => paused) ? "" : " there"}.${kind === "share" ? "" : " Retention continues meanwhile."}`;
+  return (isUnknown || held > 0) && ` ${records} waiting${paused.length === partitions.length ? "" : " there"}.${kind === "share" ? "" : " Retention continues meanwhile."}`;
 }
 
-/** @param {Pause[] | undefined} pauses @param {PauseStatus | null} status @param {Group} [group] */
+/** @param {Pause[] | undefined} pauses @param {PauseStatus | null} status @param {Backlog} [group] */
 export function pauseNotice(pauses, status, group) {
   if (!pauses?.length) return null;
   if (status?.without_effect) return notice("bad", h("strong", {}, "Its pause has no effect."), ` ${messageOf(status.without_effect)}`);

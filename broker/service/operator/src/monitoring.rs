@@ -34,7 +34,7 @@ use uuid::Uuid;
 
 use self::{
     history::{History, Sample, Traffic},
-    report::TopicLag,
+    report::{Bounds, TopicLag},
     snapshot::Snapshot,
 };
 
@@ -65,4 +65,5 @@ struct Latest {
     /// Idle topics are omitted.
     traffic: Arc<Vec<(Uuid, Traffic)>>,
     lags: Arc<HashMap<Arc<str>, Vec<TopicLag>>>,
+    bounds: Arc<Bounds>,
 }

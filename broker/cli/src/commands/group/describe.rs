@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, arguments: &DescribeArgs) -> Result<E
         groups.push(Subject { name: group, details, pause: paused.get(group) });
     }
 
-    let lags = lags(&client, &insight, &groups, &mut report).await?;
+    let lags = lags(&client, &insight, &groups, false, &mut report).await?;
     let mut notes = Vec::new();
     for (group, lag) in groups.iter().zip(&lags) {
         for mut row in describe_rows(group, lag, &context.terminal) {

@@ -65,8 +65,8 @@ impl Insight {
     }
 
     /// The broker's account of a group's lag. `None` for Kafka and for 0.3.0, which have none.
-    pub(super) async fn lag(&self, group: &str) -> Result<Option<GroupLag>, String> {
-        self.get(Request::new(Method::GET, format!("groups/{}/lag", encoded(group)))).await
+    pub(super) async fn lag(&self, group: &str, is_quick: bool) -> Result<Option<GroupLag>, String> {
+        self.get(Request::new(Method::GET, format!("groups/{}/lag?quick={is_quick}", encoded(group)))).await
     }
 
     /// Sends a request and decodes its response. The error is a reason to show to the user.

@@ -35,7 +35,7 @@ pub(crate) struct LagArgs {
     /// Refresh every second until interrupted
     #[arg(short, long)]
     watch: bool,
-    /// Exit with status 6 if a group's lag exceeds N records or is unknown, or if it has lost records
+    /// Exit with status 6 if a group's lag exceeds N records or is unknown, or if it may have lost records
     #[arg(long, value_name = "N")]
     max: Option<i64>,
 }
@@ -57,6 +57,8 @@ impl LagArgs {
             ("LAG_OVER_THRESHOLD", format!("group '{group}' is {bound}{lag} records behind, more than {max}"))
         } else if total.lag.is_none() {
             ("LAG_UNKNOWN", format!("group '{group}' {}", progress::unknown_lag(total)))
+        } else if let Some(message) = progress::possible_loss(group, total) {
+            ("LAG_UNKNOWN", message)
         } else {
             return None;
         };
@@ -189,7 +191,7 @@ async fn report(sources: &Sources<'_>, arguments: &LagArgs) -> Result<Report, Fa
         }
     }
 
-    let lags = lags(client, insight, &groups, &mut report).await?;
+    let lags = lags(client, insight, &groups, is_summary, &mut report).await?;
     for (group, lag) in groups.iter().zip(&lags) {
         if is_summary {
             let mut row = json!({

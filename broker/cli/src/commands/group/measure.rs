@@ -28,16 +28,18 @@ pub(super) struct Subject<'a> {
     pub(super) pause: Option<&'a PauseStatus>,
 }
 
-/// The lag of each group, in their order. An unavailable partition is added to `report` as a failure.
+/// The lag of each group, in their order. An unavailable partition is added to `report` as a failure. With `is_quick`, the
+/// brokers read little for each group.
 pub(super) async fn lags(
     client: &Client,
     insight: &Insight,
     groups: &[Subject<'_>],
+    is_quick: bool,
     report: &mut Report,
 ) -> Result<Vec<GroupLag>, Failure> {
     let mut served = Vec::new();
     let mut responses =
-        stream::iter(groups).map(|group| insight.lag(group.name)).buffered(CONCURRENT_REQUESTS);
+        stream::iter(groups).map(|group| insight.lag(group.name, is_quick)).buffered(CONCURRENT_REQUESTS);
     while let Some(response) = responses.next().await {
         match response {
             Ok(lag) => served.push(lag),
@@ -120,7 +122,6 @@ fn from_offsets(group: &Subject<'_>, logs: &Logs) -> GroupLag {
 
     let described = &group.details.described;
     let circumstances = Circumstances {
-        group: group.name,
         state: &described.group_state,
         members: described.members.len(),
         ..Circumstances::default()

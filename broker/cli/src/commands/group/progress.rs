@@ -4,7 +4,7 @@ use alluvium_api::lag::{GroupLag, PartitionLag, REBALANCE_PERIOD_MS, Status, Tot
 use alluvium_cli_terminal::output::{Column, Terminal, count_of};
 use serde_json::{Value, json};
 
-/// Tables have this column only after a loss. JSON always has the field `lost`.
+/// Tables have this column only after a certain or possible loss. JSON always has the field `lost`.
 pub(super) const LOST: Column = Column::right("LOST", "lost_cell").optional();
 
 /// Adds a partition's lag to its row.
@@ -50,9 +50,15 @@ fn add_loss(row: &mut Value, lost: Option<i64>, is_upper_bound: bool, possible: 
     }
 
     if terminal.is_table()
-        && let Some(lost) = lost.filter(|lost| *lost > 0)
+        && let Some(lost) = lost.filter(|lost| *lost > 0 || possible > 0)
     {
-        row["lost_cell"] = if is_upper_bound { json!(format!("up to {lost}")) } else { json!(lost) };
+        row["lost_cell"] = if lost == 0 {
+            json!(format!("possibly {possible}"))
+        } else if is_upper_bound || possible > 0 {
+            json!(format!("up to {}", lost.saturating_add(possible)))
+        } else {
+            json!(lost)
+        };
     }
 }
 
@@ -73,10 +79,7 @@ pub(super) fn explain(group: &str, lag: &GroupLag, now_ms: i64) -> Vec<String> {
     let GroupLag { total, progress, .. } = lag;
     let mut lines = vec![format!("group '{group}' {}", verdict(lag))];
     lines.extend(loss(group, total));
-    if total.possibly_lost > 0 {
-        let offsets = count_of(total.possibly_lost as usize, "deleted offset");
-        lines.push(format!("{offsets} that it had not reached may have held only transaction markers"));
-    }
+    lines.extend(possible_loss(group, total));
 
     let mut figures = Vec::new();
     if total.known_lag > 0 {
@@ -113,6 +116,13 @@ pub(super) fn loss(group: &str, total: &TotalLag) -> Option<String> {
         .then(|| format!("group '{group}' has lost {bound}{records}, deleted before it read them"))
 }
 
+pub(super) fn possible_loss(group: &str, total: &TotalLag) -> Option<String> {
+    let offsets = count_of(total.possibly_lost as usize, "deleted offset");
+    (total.possibly_lost > 0).then(|| {
+        format!("group '{group}' had not reached {offsets}, which held either records or transaction markers")
+    })
+}
+
 /// The rest of a sentence that begins with the name of a group whose lag is unknown.
 pub(super) fn unknown_lag(total: &TotalLag) -> String {
     if total.unavailable > 0 {
@@ -134,6 +144,7 @@ fn verdict(GroupLag { total, progress, .. }: &GroupLag) -> String {
             "records the progress of redrives: its lag counts the dead letters from the first that was not redriven".into()
         }
         Status::LostRecords => "has nothing left to read, but has not read everything".into(),
+        Status::PossiblyLost => "has nothing left to read, but may have lost records".into(),
         Status::CaughtUp => "has caught up".into(),
         Status::Paused => "lags only in paused partitions: the lag remains until the pause ends".into(),
         Status::NoMembers => "has no members: the lag remains until a consumer joins".into(),

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Monitor,
     history::{History, STEP_MS, Sample, SampleId},
-    report::{self, Report},
+    report::{self, Bounds, Report},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,6 +27,7 @@ pub(super) fn register(broker: &mut Broker) {
     rpc::register::<PullSamples>(broker);
     rpc::register::<PullHistory>(broker);
     rpc::register::<PullReport>(broker);
+    rpc::register::<PullBounds>(broker);
     rpc::register::<PullVersion>(broker);
     rpc::register::<super::rates::MeasureRates>(broker);
 }
@@ -107,6 +108,19 @@ impl Call for PullReport {
 
     async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Report, ServiceError> {
         Ok(report::local(broker).await.ok_or(ReplicationError::Stopping)?)
+    }
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct PullBounds;
+
+impl Call for PullBounds {
+    type Response = Option<Bounds>;
+    const ID: CallId = CallId::Plain(106);
+    const TIMEOUT: Option<Duration> = Some(TIMEOUT);
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<Self::Response, ServiceError> {
+        Ok(report::bounds(broker))
     }
 }
 

@@ -13,12 +13,14 @@ use std::{
 };
 
 use alluvium_api::lag::{Loss, PartitionLag, REBALANCE_PERIOD_MS, Reading};
+use alluvium_config::group::{DEAD_LETTER_EXCHANGE, DEAD_LETTERS};
 use alluvium_security::Principal;
 use alluvium_service_core::{
     broker::{Broker, BrokerInternals},
     error::ServiceError,
     groups::{
         Groups,
+        eviction::REDRIVE_SUFFIX,
         positions::{self, Position},
     },
     lock,
@@ -26,6 +28,7 @@ use alluvium_service_core::{
     rpc::{self, Call, CallId},
 };
 use consumer_groups::{assigned::PartitionId, request::RebalanceCause};
+use replication::metadata::MetadataImage;
 use serde::{Deserialize, Serialize};
 
 use self::{
@@ -38,6 +41,15 @@ pub(super) fn register(broker: &mut Broker) {
     broker.set_state(Tracker::default());
     count::register(broker);
     rpc::register::<MeasureGroup>(broker);
+}
+
+/// Whether a group's offsets only record which dead letters were sent back to their queue. Nobody is meant to read what
+/// follows them.
+pub(super) fn is_redrive(image: &MetadataImage, group: &str) -> bool {
+    let queue = group.strip_suffix(REDRIVE_SUFFIX).and_then(|queue| image.group_configs.get(queue));
+    queue.is_some_and(|settings| {
+        settings.contains_key(DEAD_LETTERS) || settings.contains_key(DEAD_LETTER_EXCHANGE)
+    })
 }
 
 #[derive(Default)]
@@ -157,6 +169,11 @@ impl TopicLags {
         self.known().map(|(_, figures)| figures.reading.records).fold(0, i64::saturating_add)
     }
 
+    /// The number of partitions whose lag is an upper bound. A queue's backlog is not counted by reading.
+    pub(super) fn bounded(&self) -> usize {
+        self.known().filter(|(_, figures)| !self.is_queue && figures.reading.is_upper_bound).count()
+    }
+
     /// The number of partitions with a committed offset whose leader is unavailable.
     pub(super) fn unavailable(&self) -> usize {
         self.committed.iter().filter(|(_, figures)| figures.is_none()).count()
@@ -233,6 +250,7 @@ fn uncommitted_queries(topic: &Topic) -> impl Iterator<Item = Query> {
 pub(super) struct MeasureGroup {
     pub(super) group: String,
     pub(super) offsets: Vec<(PartitionId, Option<i64>)>,
+    pub(super) effort: Effort,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -254,7 +272,7 @@ impl MeasureGroup {
             is_queue: false,
         });
         let queries: Vec<Query> = queries.collect();
-        let counted = count::at_leaders(broker, queries.iter().copied().collect(), Effort::High).await;
+        let counted = count::at_leaders(broker, queries.iter().copied().collect(), self.effort).await;
 
         let group: Arc<str> = self.group.as_str().into();
         let moment = Moment::after(broker, &counted);

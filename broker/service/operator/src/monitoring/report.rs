@@ -75,6 +75,16 @@ pub(crate) struct TopicLag {
     pub(crate) is_partial: bool,
 }
 
+/// By group, the topics whose `TopicLag::lag` is an upper bound. The report of 0.3.0 has no field for that.
+pub(crate) type Bounds = HashMap<String, Vec<Uuid>>;
+
+/// This node's bounds, or `None` if they are too many.
+pub(super) fn bounds(broker: &Broker) -> Option<Bounds> {
+    let bounds = Arc::clone(&lock(&broker.state::<Monitor>().latest).bounds);
+    let bytes: usize = bounds.iter().map(|(group, topics)| group.len() + size_of_val(&topics[..])).sum();
+    (bytes <= MAX_GROUP_BYTES).then(|| Arc::unwrap_or_clone(bounds))
+}
+
 /// Builds this node's report. Returns `None` if the broker is shutting down.
 pub(super) async fn local(broker: &Arc<Broker>) -> Option<Report> {
     let request = Request::ListGroups(ListGroups::default());

@@ -26,7 +26,7 @@ use super::{
     events::{Event, EventKind},
     history::{GroupLoad, MAX_SERIES, Point, STEP_MS, Sample, SampleId, Traffic},
     lag::{self, TopicLags},
-    report::TopicLag,
+    report::{Bounds, TopicLag},
 };
 
 /// A peer that is unreachable for longer than this many intervals misses samples.
@@ -250,15 +250,19 @@ impl Sampler {
         let interrupted = mem::take(&mut self.interrupted);
 
         let mut by_group = HashMap::new();
+        let mut bounds = Bounds::new();
         let mut loads = Vec::new();
         for of_group in lags.chunk_by(|a, b| a.group == b.group) {
             let group = &of_group[0].group;
             let topics: Vec<TopicLag> = of_group.iter().map(topic_lag).collect();
             let committed = Committed::of(of_group);
+            for lags in of_group.iter().filter(|lags| lags.bounded() > 0) {
+                bounds.entry(group.to_string()).or_default().push(lags.topic.id());
+            }
 
             // A group without a load has a gap in the history, after which its trend begins anew.
-            let is_available = of_group.iter().all(|topic| topic.unavailable() == 0);
-            let is_charted = group.len() <= MAX_TEXT_BYTES && is_available && !interrupted.contains(group);
+            let is_known = topics.iter().all(|topic| !topic.is_partial);
+            let is_charted = group.len() <= MAX_TEXT_BYTES && is_known && !interrupted.contains(group);
             if is_charted
                 && let Some(earlier) = previous.get(group)
                 && let Some(consumed) = committed.consumed_since(earlier)
@@ -273,7 +277,9 @@ impl Sampler {
         loads.sort_by(|(_, a), (_, b)| b.rank().total_cmp(&a.rank()));
         self.groups =
             loads.into_iter().take(MAX_SERIES).map(|(group, load)| (group.to_string(), load)).collect();
-        lock(&broker.state::<Monitor>().latest).lags = Arc::new(by_group);
+        let mut latest = lock(&broker.state::<Monitor>().latest);
+        latest.lags = Arc::new(by_group);
+        latest.bounds = Arc::new(bounds);
     }
 
     /// The changes of the controller, the brokers and the replicas since the last call.

@@ -16,16 +16,16 @@ use alluvium_service_core::{
     tasks::blocking::run_cancellable,
 };
 use consumer_groups::assigned::PartitionId;
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join_all, join5};
 use replication::{Assessment, NodeId, PartitionName, metadata::MetadataImage};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::{
     Monitor,
-    calls::{PullReport, versions},
+    calls::{PullBounds, PullReport, ask_all, versions},
     history::Traffic,
-    report::{self, Report},
+    report::{self, Bounds, Report},
 };
 use crate::tier::status::remote_sizes;
 
@@ -45,6 +45,8 @@ pub(crate) struct Snapshot {
     pub(crate) assessment: Assessment,
     /// The reports of the nodes that responded.
     pub(crate) reports: BTreeMap<NodeId, Report>,
+    /// Without an entry, or with `None`, any lag in a node's report may be an upper bound.
+    pub(crate) bounds: BTreeMap<NodeId, Option<Bounds>>,
     pub(crate) versions: BTreeMap<NodeId, String>,
     /// Sorted by name.
     pub(crate) topics: Vec<Arc<TopicStatus>>,
@@ -121,13 +123,14 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
     });
     let local = timeout(LOCAL_TIMEOUT, report::local(broker));
     let in_bucket = remote_sizes(broker, REMOTE_SIZES_TIMEOUT);
-    let (local, remote, versions, in_bucket) =
-        join4(local, join_all(remote), versions(broker), in_bucket).await;
+    let (local, remote, bounds, versions, in_bucket) =
+        join5(local, join_all(remote), ask_all(broker, PullBounds), versions(broker), in_bucket).await;
 
     let local = local.ok().flatten().map(|report| (broker.node_id, report));
     let reports = remote.into_iter().flatten().chain(local).collect();
     let shared = Arc::clone(broker);
-    let snapshot = run_cancellable(move || assemble(&shared, reports, versions, &in_bucket)).await;
+    let snapshot =
+        run_cancellable(move || assemble(&shared, reports, bounds.by_node, versions, &in_bucket)).await;
     let snapshot = Arc::new(snapshot.ok_or(ErrorCode::BrokerNotAvailable)?);
     Ok(Arc::clone(cached.insert(snapshot)))
 }
@@ -135,6 +138,7 @@ pub(crate) async fn current(broker: &Arc<Broker>) -> Result<Arc<Snapshot>, Servi
 fn assemble(
     broker: &Broker,
     mut reports: BTreeMap<NodeId, Report>,
+    bounds: BTreeMap<NodeId, Option<Bounds>>,
     versions: BTreeMap<NodeId, String>,
     in_bucket: &HashMap<PartitionId, u64>,
 ) -> Snapshot {
@@ -175,6 +179,7 @@ fn assemble(
         image,
         assessment,
         reports,
+        bounds,
         versions,
     }
 }

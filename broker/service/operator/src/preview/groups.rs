@@ -72,7 +72,10 @@ pub(super) async fn seek(
     if !is_counted && loss.records > 0 {
         // Markers, aborted records and the gaps of compaction have offsets, but are no records for the group.
         match records_in(&caller.broker, &ranges).await {
-            Some(records) => loss.records = loss.records.min(records),
+            Some(records) => {
+                loss.records = loss.records.min(records);
+                loss.is_upper_bound = false;
+            }
             None => loss.is_upper_bound = true,
         }
     }

@@ -22,21 +22,24 @@ use consumer_groups::assigned::{Kind, PartitionId};
 use super::history::{Selection, Timeline, history};
 use crate::monitoring::{
     history::{MAX_SERIES, STEP_MS},
-    lag::MeasureGroup,
+    lag::{MeasureGroup, count::Effort, is_redrive},
 };
 
 /// A seek or a pause shows in the history, as a gap, within this time.
 const HISTORY_DELAY_MS: i64 = 5 * STEP_MS;
 
-/// Requires DESCRIBE on the group, and covers the topics that the caller may describe.
-pub async fn of_group(caller: &Caller, group: &str) -> Result<GroupLag, ServiceError> {
+/// Requires DESCRIBE on the group, and covers the topics that the caller may describe. With `is_quick`, the leaders read
+/// no more than for a periodic measurement.
+pub async fn of_group(caller: &Caller, group: &str, is_quick: bool) -> Result<GroupLag, ServiceError> {
     let summary = routed::describe(caller, group).await?;
     if summary.kind == Some(Kind::Share) {
         let reason = format!("'{group:.200}' is a share group, which has a backlog and no committed offsets");
         return Err(ServiceError::new(ErrorCode::GroupIdNotFound, reason));
     }
 
-    let Measured { partitions, rebalances, interrupted_ms } = measure(caller, group, &summary).await?;
+    let effort = if is_quick { Effort::Low } else { Effort::High };
+    let Measured { partitions, rebalances, interrupted_ms } =
+        measure(caller, group, &summary, effort).await?;
     let selection = Selection {
         window_ms: TREND_PERIOD_MS,
         topic: None,
@@ -53,7 +56,7 @@ pub async fn of_group(caller: &Caller, group: &str) -> Result<GroupLag, ServiceE
     };
 
     let circumstances = Circumstances {
-        group,
+        is_redrive: is_redrive(&caller.broker.node().metadata(), group),
         state: &summary.state,
         members: summary.members.len(),
         rebalances,
@@ -69,7 +72,7 @@ pub async fn of_described(
     group: &str,
     summary: &GroupSummary,
 ) -> Result<Vec<PartitionLag>, ServiceError> {
-    Ok(measure(caller, group, summary).await?.partitions)
+    Ok(measure(caller, group, summary, Effort::High).await?.partitions)
 }
 
 struct Measured {
@@ -78,7 +81,12 @@ struct Measured {
     interrupted_ms: Option<i64>,
 }
 
-async fn measure(caller: &Caller, group: &str, summary: &GroupSummary) -> Result<Measured, ServiceError> {
+async fn measure(
+    caller: &Caller,
+    group: &str,
+    summary: &GroupSummary,
+    effort: Effort,
+) -> Result<Measured, ServiceError> {
     let broker = &caller.broker;
     let committed = routed::committed(caller, group).await?;
 
@@ -93,7 +101,7 @@ async fn measure(caller: &Caller, group: &str, summary: &GroupSummary) -> Result
     }
 
     let mut names = Vec::new();
-    let mut call = MeasureGroup { group: group.to_owned(), offsets: Vec::new() };
+    let mut call = MeasureGroup { group: group.to_owned(), offsets: Vec::new(), effort };
     for name in topics {
         let Some(topic) = broker.partitions().topic(name) else { continue };
         for index in 0..topic.partition_count() as i32 {

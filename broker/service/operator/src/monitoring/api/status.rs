@@ -29,6 +29,7 @@ use replication::{
 use super::{Disk, TopicStatus, Traffic, peer_urls};
 use crate::monitoring::{
     Monitor,
+    lag::is_redrive,
     report::{self, Report},
     sampler::state_name,
     snapshot::{self, Snapshot},
@@ -103,6 +104,8 @@ pub struct GroupStatus {
     pub kind: String,
     pub state: String,
     pub members: usize,
+    /// Whether its offsets only record which dead letters were sent back to their queue, so that `lags` is no backlog.
+    pub is_redrive: bool,
     /// For each topic that the caller may describe.
     pub lags: Vec<TopicLag>,
 }
@@ -114,31 +117,51 @@ pub struct TopicLag {
     pub behind_ms: i64,
     /// Whether `lag` omits a partition that is offline, or has records but no committed offset.
     pub is_partial: bool,
+    /// Whether `lag` includes offsets that may hold no record for the group.
+    pub is_upper_bound: bool,
 }
 
-/// The groups and queues that the caller may describe.
+/// The groups and queues that the caller may describe, except for the groups of copies.
 pub async fn groups(caller: &Caller) -> Result<Groups, ServiceError> {
     let snapshot = snapshot(caller).await?;
     let access = AccessCheck::new(&caller.broker, &caller.context);
 
     let mut groups = BTreeMap::new();
-    for group in snapshot.reports.values().flat_map(|report| &report.groups) {
-        if !access.is_allowed(Describe, (ResourceType::Group, &group.id)) {
+    let reported = snapshot
+        .reports
+        .iter()
+        .flat_map(|(node, report)| report.groups.iter().map(move |group| (node, group)));
+    for (node, group) in reported {
+        if consumer_groups::is_copy_group(&group.id)
+            || !access.is_allowed(Describe, (ResourceType::Group, &group.id))
+        {
             continue;
         }
 
+        let bounds = snapshot.bounds.get(node).and_then(Option::as_ref);
         let mut lags = Vec::new();
         for &report::TopicLag { topic, lag, behind_ms, is_partial } in &group.lags {
             if let Some(topic) = snapshot.image.topics_by_id.get(&topic)
                 && access.may_describe_topic(&topic.name)
             {
-                lags.push(TopicLag { topic: Arc::clone(&topic.name), lag, behind_ms, is_partial });
+                let is_upper_bound = match bounds {
+                    Some(bounds) => bounds.get(&group.id).is_some_and(|topics| topics.contains(&topic.id)),
+                    None => lag > 0 && group.kind != "share",
+                };
+                lags.push(TopicLag {
+                    topic: Arc::clone(&topic.name),
+                    lag,
+                    behind_ms,
+                    is_partial,
+                    is_upper_bound,
+                });
             }
         }
         let status = GroupStatus {
             kind: group.kind.clone(),
             state: group.state.clone(),
             members: group.members,
+            is_redrive: is_redrive(&snapshot.image, &group.id),
             lags,
         };
         groups.insert(group.id.clone(), status);

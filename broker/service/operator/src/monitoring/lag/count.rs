@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
-    sync::Arc,
+    sync::{Arc, mpsc},
     time::Duration,
 };
 
@@ -25,7 +25,7 @@ use alluvium_service_core::{
 };
 use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
-use log_store::{LeaderEpoch, RecordBatch};
+use log_store::{LeaderEpoch, RecordBatch, SegmentSummary};
 use replication::{Isolation, NodeId, Offsets, Partition};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -37,8 +37,10 @@ use tokio::{
 const ALWAYS_READ_OFFSETS: i64 = 8;
 /// A partition with more producers than this is not searched for a transactional one, but assumed to have one.
 const MAX_SEARCHED_PRODUCERS: usize = 10_000;
-/// After this time, a leader with a slow disk responds with differences of offsets.
-const READ_TIMEOUT: Duration = Duration::from_millis(1200);
+/// After this time, a leader with a slow disk begins no further read.
+const READ_TIME: Duration = Duration::from_millis(1200);
+/// After this time, a leader with a stalled disk responds with the counts that it has, and otherwise with offsets.
+const READ_TIMEOUT: Duration = Duration::from_millis(1500);
 const MAX_TALLIES: usize = 1 << 16;
 /// A tally is dropped once it has not been used for this long.
 const TALLY_LIFETIME: Duration = Duration::from_secs(60);
@@ -73,32 +75,41 @@ pub(super) struct Unread {
 
 /// How much a leader reads for one call.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) enum Effort {
-    /// For the periodic measurements of all groups.
+pub(crate) enum Effort {
+    /// For measurements of all groups.
     Low,
     /// For a request about one group.
     High,
 }
 
+/// Limits the work and not the time, so that a busy core does not change the result.
 struct Budget {
-    /// A longer range is not begun.
-    max_offsets: i64,
+    bytes: usize,
     reads: usize,
+    /// For the searches for older gaps.
+    segments: usize,
+    /// Keeps the response within the call's timeout.
     deadline: Instant,
 }
 
 impl Budget {
     fn new(effort: Effort) -> Self {
-        let (max_offsets, reads, time_ms) = match effort {
-            Effort::Low => (10_000, 256, 20),
-            Effort::High => (1_000_000, 4096, 300),
+        let (bytes, reads, segments) = match effort {
+            Effort::Low => (8 << 20, 256, 200_000),
+            Effort::High => (256 << 20, 4096, 2_000_000),
         };
-        Self { max_offsets, reads, deadline: Instant::now() + Duration::from_millis(time_ms) }
+        Self { bytes, reads, segments, deadline: Instant::now() + READ_TIME }
     }
 
     fn take_read(&mut self) -> bool {
-        let is_allowed = self.reads > 0 && Instant::now() < self.deadline;
+        let is_allowed = self.reads > 0 && self.bytes > 0 && Instant::now() < self.deadline;
         self.reads -= usize::from(is_allowed);
+        is_allowed
+    }
+
+    fn take_segments(&mut self, count: usize) -> bool {
+        let is_allowed = self.segments > 0 && Instant::now() < self.deadline;
+        self.segments = self.segments.saturating_sub(count);
         is_allowed
     }
 }
@@ -185,6 +196,9 @@ impl Call for CountUnread {
         let mut counted = Vec::new();
         let mut backlogs = Vec::new();
         let mut markers = HashMap::new();
+        // The queries are sorted by partition and offset, so those of a partition share a copy of its list of segments.
+        let mut segments: Vec<SegmentSummary> = Vec::new();
+        let mut listed = None;
         for query in self.queries {
             let Some(topic) = broker.partitions().topic_by_id(query.partition.topic_id) else { continue };
             let Ok(partition) = broker.partitions().replica(&topic, query.partition.index) else { continue };
@@ -200,7 +214,16 @@ impl Call for CountUnread {
             let mut unread = Unread { reading, appended_ms: None, retained_from_ms: None };
             if query.committed.is_some() && reading.records > 0 {
                 let start = reading.log_end - reading.records;
-                if let Some(segment) = partition.segments_from(start, 0).first()
+                if listed != Some(query.partition)
+                    || segments.last().is_none_or(|last| last.end_offset <= start)
+                {
+                    // The bucket can have far more objects than the disk has segments.
+                    let bytes = if start < offsets.local_start { 0 } else { u64::MAX };
+                    segments = partition.segments_from(start, bytes);
+                    listed = Some(query.partition);
+                }
+                if let Some(segment) =
+                    segments.get(segments.partition_point(|segment| segment.end_offset <= start))
                     && (start >= offsets.local_start || segment.base_offset <= start)
                 {
                     unread.appended_ms = Some(segment.last_append_ms);
@@ -213,6 +236,7 @@ impl Call for CountUnread {
                         partition,
                         offsets,
                         start,
+                        segments: segments.len(),
                     });
                 }
             }
@@ -220,8 +244,9 @@ impl Call for CountUnread {
         }
 
         if !backlogs.is_empty() {
-            let counts = timeout(READ_TIMEOUT, count_all(broker, backlogs, self.effort)).await;
-            for (place, count) in counts.ok().flatten().unwrap_or_default() {
+            let (sender, counts) = mpsc::channel();
+            let _ = timeout(READ_TIMEOUT, count_all(broker, backlogs, self.effort, sender)).await;
+            for (place, count) in counts.try_iter() {
                 let reading = &mut counted[place].1.reading;
                 reading.records = count.records;
                 reading.is_upper_bound = count.is_upper_bound;
@@ -239,6 +264,8 @@ struct Backlog {
     partition: Arc<Partition>,
     offsets: Offsets,
     start: i64,
+    /// About how many segments a search for older gaps passes.
+    segments: usize,
 }
 
 struct Count {
@@ -268,34 +295,67 @@ type Tallies = HashMap<(PartitionId, i64), Tally>;
 #[derive(Default)]
 struct SharedTallies(Arc<Mutex<Tallies>>);
 
-/// Returns each backlog's place and count, or `None` if the broker is shutting down.
+/// Sends each backlog's place and count as soon as it is known.
 async fn count_all(
     broker: &Broker,
     mut backlogs: Vec<Backlog>,
     effort: Effort,
-) -> Option<Vec<(usize, Count)>> {
+    counts: mpsc::Sender<(usize, Count)>,
+) {
+    let mut budget = Budget::new(effort);
     let mut tallies = Arc::clone(&broker.state::<SharedTallies>().0).lock_owned().await;
     let work = move || {
         tallies.retain(|_, tally| tally.used.elapsed() < TALLY_LIFETIME);
         // The short ones come first, because they decide whether a group has caught up.
         backlogs.sort_by_key(|backlog| backlog.offsets.high_watermark - backlog.start);
 
-        let mut budget = Budget::new(effort);
-        let mut is_sparse = HashMap::new();
-        let mut counts = Vec::new();
+        let mut tails = HashMap::new();
+        let mut to_read = Vec::new();
         for backlog in backlogs {
-            let length = backlog.offsets.high_watermark - backlog.start;
-            let is_dense = !*is_sparse.entry(backlog.id).or_insert_with(|| may_be_sparse(&backlog.partition));
-
-            let mut count = Count { records: length, is_upper_bound: false };
-            if !is_dense || length <= ALWAYS_READ_OFFSETS || backlog.has_older_gaps() {
-                count = backlog.count(&mut tallies, &mut budget);
+            let records = backlog.offsets.high_watermark - backlog.start;
+            if records > ALWAYS_READ_OFFSETS
+                && tails
+                    .entry(backlog.id)
+                    .or_insert_with(|| DenseTail::new(&backlog))
+                    .reaches(&backlog, &mut budget)
+            {
+                let _ = counts.send((backlog.place, Count { records, is_upper_bound: false }));
+            } else {
+                to_read.push(backlog);
             }
-            counts.push((backlog.place, count));
         }
-        counts
+
+        for backlog in to_read {
+            let _ = counts.send((backlog.place, backlog.count(&mut tallies, &mut budget)));
+        }
     };
-    run_cancellable(work).await
+    let _ = run_cancellable(work).await;
+}
+
+/// The last offsets of a log, of which each holds a record for a consumer.
+struct DenseTail {
+    start: i64,
+    may_grow: bool,
+}
+
+impl DenseTail {
+    fn new(backlog: &Backlog) -> Self {
+        Self { start: i64::MAX, may_grow: !may_be_sparse(&backlog.partition) }
+    }
+
+    /// Extends the tail to the backlog's start, unless an earlier `cleanup.policy` or an expired producer may have left
+    /// gaps. No offset is searched twice.
+    fn reaches(&mut self, backlog: &Backlog, budget: &mut Budget) -> bool {
+        if self.may_grow && backlog.start < self.start {
+            let unsearched = backlog.start..self.start.min(backlog.offsets.high_watermark);
+            self.may_grow =
+                budget.take_segments(backlog.segments) && !backlog.partition.may_have_gaps(unsearched);
+            if self.may_grow {
+                self.start = backlog.start;
+            }
+        }
+        self.start <= backlog.start
+    }
 }
 
 /// See `Reading::max_markers`.
@@ -303,8 +363,8 @@ fn max_markers(broker: &Broker, partition: &Partition) -> i64 {
     if may_be_sparse(partition) {
         return MAX_TRAILING_MARKERS;
     }
-    // A producer usually expires before its last marker does. Only a cluster without transactions has had none.
-    i64::from(broker.partitions().topic(TRANSACTION_STATE).is_some())
+    // A producer usually expires before its last marker does, so the producers that remain prove nothing.
+    i64::from(!partition.never_had_markers() && broker.partitions().topic(TRANSACTION_STATE).is_some())
 }
 
 /// Whether the partition's settings or producers may cause many offsets that hold no record for a consumer.
@@ -319,11 +379,6 @@ fn may_be_sparse(partition: &Partition) -> bool {
 }
 
 impl Backlog {
-    /// Whether an earlier `cleanup.policy` or an expired producer may have left gaps.
-    fn has_older_gaps(&self) -> bool {
-        self.partition.may_have_gaps(self.start..self.offsets.high_watermark)
-    }
-
     fn count(&self, tallies: &mut Tallies, budget: &mut Budget) -> Count {
         let compacted_bytes = self.partition.compacted().map(|compacted| compacted.saved);
         let version = LogVersion { epoch: self.offsets.epoch, compacted_bytes };
@@ -335,9 +390,9 @@ impl Backlog {
         let (mut end, mut records) = known.map_or((self.start, 0), |tally| (tally.end, tally.records));
 
         // Records that only the bucket has are not downloaded for this.
-        let is_readable = end >= self.offsets.local_start && last_stable - end <= budget.max_offsets;
+        let is_readable = end >= self.offsets.local_start;
         while is_readable && end < last_stable && budget.take_read() {
-            let Some((found, next)) = self.read_from(end) else { break };
+            let Some((found, next)) = self.read_from(end, budget) else { break };
             records += found;
             end = next;
         }
@@ -349,9 +404,11 @@ impl Backlog {
     }
 
     /// Makes one read. Returns the number of committed records in it, and the offset after it.
-    fn read_from(&self, offset: i64) -> Option<(i64, i64)> {
+    fn read_from(&self, offset: i64, budget: &mut Budget) -> Option<(i64, i64)> {
         let (batches, next) =
             local_log::read(&self.partition, offset, READ_BYTES, Isolation::ReadCommitted).ok()?;
+        budget.bytes = budget.bytes.saturating_sub(batches.iter().map(RecordBatch::size).sum());
+
         // The read has found that the offset was deleted meanwhile.
         if self.partition.offsets().ok()?.log_start > offset {
             return None;

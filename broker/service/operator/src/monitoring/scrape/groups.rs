@@ -7,7 +7,7 @@ use alluvium_service_core::{
 };
 
 use super::{SeriesBudget, families::Families};
-use crate::monitoring::lag::TopicLags;
+use crate::monitoring::lag::{TopicLags, is_redrive};
 
 /// Number of series for each offset that a group committed.
 const SERIES_PER_OFFSET: usize = 2;
@@ -29,7 +29,10 @@ pub(super) fn add(broker: &Broker, lags: &[TopicLags], families: &mut Families, 
             add_topic(of_topic, families);
         }
         add_group(group, of_group, families);
-        add_retention(group, of_group, now_ms, families);
+        if !is_redrive(&image, group) {
+            add_loss(group, of_group, families);
+            add_retention(group, of_group, now_ms, families);
+        }
 
         let pauses = GroupSettings::of(&broker.config(), &image, group).pauses();
         let positions = of_group.iter().flat_map(|topic| &topic.committed);
@@ -77,6 +80,10 @@ fn add_group(group: &str, topics: &[TopicLags], families: &mut Families) {
         "Partitions that the lag omits, because they are offline or have records but no committed offset";
     families.gauge("alluvium_consumer_group_unknown_partitions", help, &labels, unknown);
 
+    let bounded: usize = topics.iter().map(TopicLags::bounded).sum();
+    let help = "Partitions whose lag is an upper bound";
+    families.gauge("alluvium_consumer_group_upper_bound_partitions", help, &labels, bounded);
+
     let Some(max_lag) = known().map(|figures| figures.reading.records).max() else { return };
     let help = "Largest lag on any partition, in records";
     families.gauge("alluvium_consumer_group_lag_max", help, &labels, max_lag);
@@ -88,8 +95,12 @@ fn add_group(group: &str, topics: &[TopicLags], families: &mut Families) {
     let behind_ms = known().map(|figures| figures.behind_ms).max().unwrap_or(0);
     let help = "Lower bound on the age of the group's oldest unconsumed record";
     families.gauge("alluvium_consumer_group_lag_seconds", help, &labels, behind_ms / 1000);
+}
 
-    let lost = known().map(|figures| figures.loss.records).fold(0, i64::saturating_add);
+fn add_loss(group: &str, topics: &[TopicLags], families: &mut Families) {
+    let losses = topics.iter().flat_map(TopicLags::known).map(|(_, figures)| figures.loss.records);
+    let Some(lost) = losses.reduce(i64::saturating_add) else { return };
+    let labels = [("group", group)];
     let help =
         "Records that were deleted before the group read them, until an hour after it has moved past them";
     families.gauge("alluvium_consumer_group_lost_records", help, &labels, lost);

@@ -33,14 +33,11 @@ use super::{
     Delivery, Disposition, HoldTerms, Lock, LockHolder, ReceiveOptions, dead_letter_topic, receive,
     sessionless::authorize,
 };
+pub use crate::queues::redrive::{Selection, Sent, Totals};
 use crate::queues::{
     Queues,
-    dead_letters::{RedriveAction, redrive_action},
+    dead_letters::{RedriveAction, redrive_action, redrive_group},
     owner::owners,
-};
-pub use crate::queues::{
-    dead_letters::redrive_group,
-    redrive::{Selection, Sent, Totals},
 };
 
 const BATCH_RECORDS: usize = 1000;
