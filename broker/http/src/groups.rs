@@ -20,9 +20,15 @@ use alluvium_service::{
 };
 use axum::{Json, http::StatusCode};
 use consumer_groups::{assigned::Kind, pause::Pauses};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::{Reply, User, failure::HttpError, openapi::routes, parameters::Path, pauses::pause_entries};
+use crate::{
+    Reply, User,
+    failure::HttpError,
+    openapi::routes,
+    parameters::{Path, Query},
+    pauses::pause_entries,
+};
 
 routes! {
     get "/v1/groups" => list_groups,
@@ -169,11 +175,24 @@ impl Group {
     }
 }
 
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+struct LagParams {
+    /// Read less, as suits a survey of many groups. A long backlog is then more often an upper bound.
+    #[serde(default)]
+    quick: bool,
+}
+
 /// Show a consumer group's lag, the records that it has lost, and whether it is catching up
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/lag",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/groups/{group}/lag", params(LagParams),
     responses((status = 200, body = GroupLag), (status = "default", body = crate::Failure))))]
-async fn describe_lag(user: User, Path(group): Path<String>) -> Reply<GroupLag> {
-    Ok(Json(lag::of_group(&user, &group).await?))
+async fn describe_lag(
+    user: User,
+    Path(group): Path<String>,
+    Query(query): Query<LagParams>,
+) -> Reply<GroupLag> {
+    Ok(Json(lag::of_group(&user, &group, query.quick).await?))
 }
 
 /// Delete a group that has no members, with its offsets
