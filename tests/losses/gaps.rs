@@ -322,7 +322,7 @@ impl Log<'_> {
             let ran = self.site.run(&format!("group seek {group} --to +{count} -O json"));
             let what = format!("{group}, +{count} from {committed}: {}{}", ran.stdout, ran.stderr);
             if passed.len() < count && committed.max(self.start).max(last_stable) < end {
-                assert!(ran.code == Some(1) && ran.stderr.contains("an open transaction"), "{what}");
+                assert!(ran.code == Some(1) && ran.stdout.contains("OPEN_TRANSACTION"), "{what}");
                 assert_eq!(self.site.committed(&group, self.topic).0, committed, "{what}");
                 continue;
             }
