@@ -13,13 +13,13 @@ pub(super) fn add_lag(row: &mut Value, lag: &PartitionLag, terminal: &Terminal) 
     row["partition"] = json!(lag.partition);
     row["committed"] = json!(lag.committed);
     row["log_end"] = json!(lag.log_end);
-    add_figures(row, lag.lag, lag.upper_bound);
+    add_figures(row, lag.lag, lag.upper_bound, terminal);
     add_loss(row, lag.lost, lag.lost_upper_bound, lag.possibly_lost, terminal);
 }
 
 /// Adds the lag of several partitions to a row.
 pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) {
-    add_figures(row, total.lag, total.upper_bound);
+    add_figures(row, total.lag, total.upper_bound, terminal);
     add_loss(row, Some(total.lost), total.lost_upper_bound, total.possibly_lost, terminal);
     if total.lag.is_none() {
         row["known_lag"] = json!(total.known_lag);
@@ -33,10 +33,15 @@ pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) 
     }
 }
 
-fn add_figures(row: &mut Value, lag: Option<i64>, is_upper_bound: bool) {
+fn add_figures(row: &mut Value, lag: Option<i64>, is_upper_bound: bool, terminal: &Terminal) {
     row["lag"] = json!(lag);
     if is_upper_bound {
         row["upper_bound"] = json!(true);
+        if terminal.is_table()
+            && let Some(lag @ 1..) = lag
+        {
+            row["lag"] = json!(format!("up to {lag}"));
+        }
     }
 }
 
