@@ -33,11 +33,19 @@ fn markers_and_aborted_records_are_not_lag() {
     run_ok("group seek lag-marked --topics lag-marked --to 1 --create");
     eventually("the last transaction has ended", || column("lag-marked", "lag") == json!([5]));
     assert_eq!(column("lag-marked", "log_end"), json!([12]));
+    let preview = run_ok("topic trim lag-marked --before end --dry-run").stderr;
+    assert!(preview.contains("up to 12 records") && preview.contains("'lag-marked' (5)"), "{preview}");
 
     // The offset after the last committed record.
     run_ok("group seek lag-marked --topics lag-marked --to 7 --yes");
     run_ok("group lag lag-marked --max 0");
     assert_eq!(status("lag-marked"), "caught_up");
+
+    // An open transaction may yet be aborted.
+    assert_eq!(producer.produce(&mut wire, 12, ("lag-marked", id), "d"), 0);
+    let table = run_ok("group lag lag-marked").stdout;
+    assert!(table.contains("up to 1"), "{table}");
+    assert_eq!(producer.end(&mut wire, 5, false), 0);
 }
 
 /// A commit after the deletion leaves the coordinator without an earlier measurement, as a restart does.

@@ -20,11 +20,16 @@ use alluvium_service_core::{
     },
 };
 use alluvium_service_queues::queues::progress::Starts;
+use consumer_groups::assigned::PartitionId;
 use futures_util::future::join_all;
 use replication::metadata::access::acl::{Operation::Describe, ResourceType};
 use serde::{Deserialize, Serialize};
 
 use super::loss::{Effect, Extent, Loss};
+use crate::monitoring::lag::count::records_in;
+
+/// A preview asks the leaders for this many exact counts. Its further figures are counts of offsets.
+const MAX_COUNTS: usize = 64;
 
 /// How far a group has got in one partition.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -90,7 +95,7 @@ impl Call for PullPositions {
     }
 }
 
-/// Fills in `unread` for the losses that delete records.
+/// Fills in `unread` for the losses that delete records, and marks those whose offsets are not all records.
 pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
     let mut deletions: Vec<&mut Loss> =
         losses.iter_mut().filter(|loss| loss.effect == Effect::Deleted).collect();
@@ -102,8 +107,14 @@ pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
 
     let Gathered { readers, is_complete } = gather(&caller.broker, topics).await;
     let access = AccessCheck::new(&caller.broker, &caller.context);
+    let mut counter = Counter { broker: &caller.broker, counts_left: MAX_COUNTS };
     for loss in &mut deletions {
         loss.omits_groups = !is_complete;
+        let offsets = loss.records + loss.overdue_records;
+        let stored = if offsets == 0 { None } else { counter.records_after(loss, &BTreeMap::new()).await };
+        let has_gaps = stored.is_some_and(|records| records < offsets);
+        loss.is_upper_bound |= has_gaps;
+
         let Some(groups) = loss.topic.as_deref().and_then(|topic| readers.get(topic)) else { continue };
 
         for (group, progress) in groups {
@@ -111,6 +122,12 @@ pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
             for (index, extent) in &loss.partitions {
                 // A group that has committed in some partitions has read nothing of the others.
                 unread += progress.get(index).copied().unwrap_or_default().unread_in(extent);
+            }
+            if has_gaps
+                && unread > 0
+                && let Some(records) = counter.records_after(loss, progress).await
+            {
+                unread = unread.min(records);
             }
             if unread == 0 {
                 continue;
@@ -122,6 +139,29 @@ pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
                 loss.omits_groups = true;
             }
         }
+    }
+}
+
+/// Counts records as the lag does: without markers, aborted records and the gaps of compaction.
+struct Counter<'a> {
+    broker: &'a Arc<Broker>,
+    counts_left: usize,
+}
+
+impl Counter<'_> {
+    /// How many of the affected records a consumer gets from these positions on. `None` if that is not known exactly.
+    async fn records_after(&mut self, loss: &Loss, progress: &BTreeMap<i32, Progress>) -> Option<u64> {
+        self.counts_left = self.counts_left.checked_sub(1)?;
+        let topic_id = self.broker.partitions().topic(loss.topic.as_deref()?)?.id();
+
+        let mut ranges = Vec::new();
+        for (&index, Extent { offsets, .. }) in &loss.partitions {
+            let start = progress.get(&index).map_or(0, |progress| progress.start).max(offsets.start);
+            if start < offsets.end {
+                ranges.push((PartitionId { topic_id, index }, start..offsets.end));
+            }
+        }
+        records_in(self.broker, &ranges).await
     }
 }
 
