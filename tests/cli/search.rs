@@ -266,6 +266,20 @@ fn repeated_conditions_must_all_hold() {
 }
 
 #[test]
+fn decoding_is_suggested_only_for_a_record_that_is_not_decoded() {
+    fill(shared(), "hinted-type", &[record(0, 1, "k", r#"{"n":"abc"}"#)]);
+    fill(shared(), "hinted-damage", &[record(0, 1, "k", r#"{"n":"#)]);
+
+    for reader in ["search", "consume -e"] {
+        for (topic, is_suggested) in [("hinted-type", false), ("hinted-damage", true)] {
+            let ran = run(&format!("{reader} {topic} --where n>2"));
+            assert_ends(&ran, 1, "the result is incomplete");
+            assert_eq!(ran.stderr.contains("--undecodable"), is_suggested, "{ran:?}");
+        }
+    }
+}
+
+#[test]
 fn consume_search_and_copy_select_the_same_records() {
     fill(shared(), "alike.a", &[record(0, 1, "cus_aB", "one"), record(0, 3, "cus_Ab", "three")]);
     fill(shared(), "alike.b", &[record(0, 2, "cus_aB", "two")]);

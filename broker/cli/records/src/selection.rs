@@ -5,7 +5,7 @@ use alluvium_cli_terminal::{notice::note, output::count_of};
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_formats::{
     offset_spec::{Bound, OffsetSpec},
-    records::matcher::{IgnoreCase, Matcher, resolve_times},
+    records::matcher::{IgnoreCase, Matcher, OTHER_TYPE, resolve_times},
     time::UTC_ASSUMED,
 };
 use clap::Args;
@@ -122,14 +122,22 @@ pub fn undecided_record(topic: &str, partition: i32, offset: i64, reason: &str) 
 }
 
 /// The failure that says how many of a topic's records are undecided. `None` if none is.
-pub fn undecided_total(topic: &str, count: u64) -> Option<Failure> {
-    if count == 0 {
+pub fn undecided_total(topic: &str, undecided: &Undecided) -> Option<Failure> {
+    if undecided.count == 0 {
         return None;
     }
-    let records = count_of(count as usize, "record");
+    let records = count_of(undecided.count as usize, "record");
     let message = format!("the result is incomplete: it leaves out {records} of '{topic}' that may match");
     let failure = Failure::local(Exit::Failed, "UNDECIDED_RECORDS", topic, message);
-    Some(failure.hint("--decode applies the conditions to decoded records, and --undecodable finds those that do not decode"))
+
+    let is_undecoded = |record: &UndecidedRecord| !record.held_back && record.reason != OTHER_TYPE;
+    Some(if undecided.records.iter().any(is_undecoded) {
+        failure.hint("--decode applies the conditions to decoded records, and --undecodable finds those that do not decode")
+    } else if undecided.records.iter().all(|record| record.held_back) {
+        failure.hint("search again once the transaction has ended, or with --isolation read_uncommitted")
+    } else {
+        failure
+    })
 }
 
 /// Names the first undecided records of a topic, and counts them all.
@@ -144,12 +152,7 @@ pub fn undecided_failures(topic: &str, undecided: &Undecided) -> Vec<Failure> {
         }
     });
 
-    let mut total = undecided_total(topic, undecided.count);
-    if undecided.records.iter().all(|record| record.held_back) {
-        let hint = "search again once the transaction has ended, or with --isolation read_uncommitted";
-        total = total.map(|failure| failure.hint(hint));
-    }
-    named.chain(total).collect()
+    named.chain(undecided_total(topic, undecided)).collect()
 }
 
 /// Where a bounded read stops. Timestamps may be out of order, so a range that ends at a time is read to the end of the

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use alluvium_api::search::Undecided;
 use alluvium_cli_connection::{context::Context, http::UrlArgs};
 use alluvium_cli_records::{
     record_output::{PrintArgs, Sink, schema_of},
@@ -342,8 +343,8 @@ struct ConsumeState<'a> {
     /// Whether `decoding` applies to the output too, and not only to the conditions.
     prints_decoded: bool,
     matcher: Matcher,
-    /// The number of records that the conditions could not be applied to, by topic.
-    undecided: BTreeMap<Arc<str>, u64>,
+    /// The records that the conditions could not be applied to, by topic.
+    undecided: BTreeMap<Arc<str>, Undecided>,
     terminal: &'a Terminal,
     /// The lowest offset to output. If the requested start offset is beyond a partition's end, fetching starts at that
     /// end instead. Fetches may then return records below this offset, and those records are skipped.
@@ -366,8 +367,6 @@ struct ConsumeState<'a> {
 /// If a read of a time range prints nothing for this long, the command reports that it is still scanning for
 /// out-of-order records.
 const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
-/// How many of a topic's undecided records are named.
-const MAX_NAMED: u64 = 10;
 
 impl ConsumeState<'_> {
     /// Fetches the schemas that `print` needs for these records.
@@ -485,9 +484,10 @@ impl ConsumeState<'_> {
             None => judge_stored(&self.matcher, record.into(), headers_of(record)),
         };
         judgement.unwrap_or_else(|reason| {
-            let count = self.undecided.entry(Arc::clone(&record.topic)).or_default();
-            *count += 1;
-            if *count <= MAX_NAMED {
+            let undecided = self.undecided.entry(Arc::clone(&record.topic)).or_default();
+            let named_before = undecided.records.len();
+            undecided.add(record.partition, record.offset, reason.clone());
+            if undecided.records.len() > named_before {
                 self.report(undecided_record(&record.topic, record.partition, record.offset, &reason));
             }
             false
@@ -550,8 +550,8 @@ impl ConsumeState<'_> {
 
     /// Finishes the output. If `exit` is a success, the failures of single partitions decide the exit status.
     fn finish(mut self, exit: Exit) -> Result<Exit, CommandError> {
-        for (topic, count) in std::mem::take(&mut self.undecided) {
-            if let Some(failure) = undecided_total(&topic, count) {
+        for (topic, undecided) in std::mem::take(&mut self.undecided) {
+            if let Some(failure) = undecided_total(&topic, &undecided) {
                 self.report(failure);
             }
         }

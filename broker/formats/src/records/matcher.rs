@@ -13,7 +13,10 @@ use std::borrow::Cow;
 use serde::de::IgnoredAny;
 
 use self::comparison::Alternatives;
-pub use self::{comparison::resolve_times, verdict::Verdict};
+pub use self::{
+    comparison::{OTHER_TYPE, resolve_times},
+    verdict::Verdict,
+};
 use super::any_text;
 
 const NOT_JSON: &str = "the value is binary, or malformed JSON";

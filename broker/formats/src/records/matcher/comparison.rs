@@ -13,7 +13,8 @@ use crate::{
 /// Each comparison reads a record's value once.
 const MAX_COMPARISONS: usize = 16;
 const SIGNS: [char; 4] = ['!', '<', '>', '='];
-const OTHER_TYPE: &str =
+/// The reason for an unknown verdict on a record that did decode.
+pub const OTHER_TYPE: &str =
     "the field cannot be compared with that value: only one of them is a time, or a number";
 
 /// Holds if all comparisons of any one list do.
