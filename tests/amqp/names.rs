@@ -160,7 +160,7 @@ fn commands_for_topics_and_groups_accept_a_stored_name() {
 
     for (line, complaint) in [
         (format!("search {stored} --frist"), "'--frist'"),
-        (format!("topic copy copied copied {stored}"), &stored),
+        (format!("queue describe copied {stored}"), &stored),
     ] {
         let refused = run(&broker, &line);
         assert!(refused.code == Some(2) && refused.stderr.contains(complaint), "{}", refused.stderr);

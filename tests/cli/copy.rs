@@ -89,6 +89,28 @@ fn distinct_placements(topic: &str) -> usize {
 }
 
 #[test]
+fn several_sources_are_checked_first_and_each_is_copied_once() {
+    topic("merged.a", 2);
+    topic("merged.b", 3);
+    topic("merged.c", 1);
+    run_ok("topic create merged.to -p 2");
+
+    fail("topic copy merged.a", 2, &["needs a source and a target"]);
+    fail("topic copy merged.a merged.t*", 2, &["cannot be a pattern"]);
+    fail("topic copy merged.a merged.to merged.to", 2, &["both the source and the target"]);
+    fail("topic copy merged.a merged.t* merged.to", 3, &["except the target"]);
+    fail("topic copy merged.a merged.missing merged.to --yes", 3, &["merged.missing"]);
+    fail("topic copy merged.a merged.b merged.to", 2, &["'merged.a', 'merged.b'", "--yes"]);
+    assert_eq!(records_in("merged.to"), 0);
+
+    assert_eq!(copied("topic copy merged.a --rate 1000 merged.to"), 2);
+    assert_eq!(copied("topic copy merged.* merged.b merged.to --yes"), 4);
+    run_ok("produce merged.b newer");
+    assert_eq!(copied("topic copy merged.* merged.to"), 1);
+    assert_eq!(records_in("merged.to"), 7);
+}
+
+#[test]
 fn a_copy_keeps_the_records_and_is_not_made_twice() {
     run_ok("topic create intact intact-to -p 2");
     let lines = [

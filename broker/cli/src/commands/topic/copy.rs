@@ -1,4 +1,6 @@
-//! `alluvium topic copy`: copies a range of one topic to another, and continues an interrupted copy without duplicates.
+//! `alluvium topic copy`: copies a range of topics to another, and continues an interrupted copy without duplicates.
+//!
+//! Each source is a copy of its own. All are checked first, and then they run in turn.
 //!
 //! A copy runs in rounds. A round takes a range of offsets from each source partition, and makes at most one batch
 //! for each target partition, so that each partition gets all of its share or none.
@@ -24,7 +26,11 @@ mod writer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, OnceLock, PoisonError},
+    pin::pin,
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -36,11 +42,12 @@ use alluvium_cli_terminal::{
     error::CommandError,
     notice::{note, warn},
     output::{Column, Report},
+    signals::interrupted,
 };
 use alluvium_client::{
     Client,
     connection::is_retriable,
-    failure::{Exit, Failure},
+    failure::{Exit, Failure, exit_of},
 };
 use alluvium_formats::{offset_spec::OffsetSpec, records::matcher::Matcher};
 use clap::Args;
@@ -52,6 +59,7 @@ use self::{
     partitioner::Partitioner,
     topics::Topics,
 };
+use super::named::has_wildcard;
 
 /// Begins the name of each copy's group and transactional ID.
 const NAME_PREFIX: &str = consumer_groups::COPY_GROUP_PREFIX;
@@ -73,6 +81,7 @@ const COLUMNS: [Column; 9] = [
 
 #[derive(Args)]
 #[command(
+    override_usage = "alluvium topic copy [OPTIONS] <SOURCE>... <TARGET>",
     after_help = "Keys, values, headers and timestamps are kept, and only committed records are copied. Records keep their \
      partition numbers if both topics have as many partitions, and are otherwise partitioned by key.\nRepeat the same \
      command to continue an interrupted copy without duplicates. Repeating a finished copy adds the records that \
@@ -80,12 +89,10 @@ const COLUMNS: [Column; 9] = [
      10:20 | -5 (the last 5 of each partition) | @-2h | @2026-02-14:1h | @-48h:-24h, as for `consume`."
 )]
 pub(crate) struct CopyArgs {
-    /// The topic to read
-    #[arg(value_name = "SOURCE")]
-    source: String,
-    /// The topic to write, which must exist
-    #[arg(value_name = "TARGET")]
-    target: String,
+    // One list, because clap allows no option between a list and a further argument.
+    /// The topics to read, or patterns such as 'orders.*', and last the topic to write, which must exist
+    #[arg(value_name = "TOPIC", required = true)]
+    topics: Vec<String>,
     #[command(flatten)]
     selection: SelectionArgs,
     /// Apply the filters to the JSON of records that are encoded with a schema; they are still copied unchanged
@@ -102,7 +109,7 @@ pub(crate) struct CopyArgs {
     /// Leave out the records that the target rejects, instead of stopping
     #[arg(long)]
     skip_rejected: bool,
-    /// Do not ask for confirmation if the target already has records, or replaces timestamps
+    /// Do not ask for confirmation of several sources, or if the target already has records, or replaces timestamps
     #[arg(short, long)]
     yes: bool,
     /// Read the range, count what would be copied or rejected, and write nothing
@@ -110,7 +117,7 @@ pub(crate) struct CopyArgs {
     dry_run: bool,
 }
 
-/// What stays the same during a run.
+/// What stays the same during a run, for one source.
 struct Job<'a> {
     context: &'a Context,
     arguments: &'a CopyArgs,
@@ -136,17 +143,70 @@ struct Counts {
     rejected: u64,
 }
 
+/// How far the copy of one source has got.
+struct State {
+    /// The last checkpoint of the earlier runs. `None` for a new copy.
+    stored: Option<Checkpoint>,
+    checkpoint: Checkpoint,
+    tally: Tally,
+    /// `None` until it has had its turn.
+    outcome: Option<Result<Exit, Failure>>,
+}
+
 pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit, CommandError> {
-    if arguments.source == arguments.target {
-        let message = format!("'{}' is both the source and the target", arguments.source);
-        let hint = "to read its records again, alluvium group seek GROUP --to POSITION";
-        return Err(Failure::usage("TARGET", message).hint(hint).into());
-    }
+    let (patterns, target) = topics::split_target(&arguments.topics)?;
     let spec = arguments.selection.range(context.clock.now_ms())?;
-    let matcher = arguments.selection.at(context.clock.now_ms()).matcher()?;
+    // A malformed condition is refused without a connection.
+    arguments.selection.at(context.clock.now_ms()).matcher()?;
 
     let client = Client::connect(&context.settings).await?;
-    let topics = Topics::describe(client, &arguments.source, &arguments.target).await?;
+    let mut jobs = Vec::new();
+    let mut states = Vec::new();
+    for source in topics::select_sources(&client, patterns, target).await? {
+        let topics = Topics::describe(Arc::clone(&client), &source, target).await?;
+        let (job, state) = prepare(context, arguments, spec, topics).await?;
+        jobs.push(job);
+        states.push(state);
+    }
+
+    let is_list = patterns.len() > 1 || has_wildcard(patterns);
+    confirm_target(&jobs, &states, is_list).await?;
+
+    let mut stores = if arguments.dry_run { Vec::new() } else { take_over(&jobs, &mut states).await? };
+
+    // One listener serves all sources, so that no signal is lost between two of them.
+    let is_interrupted = AtomicBool::new(false);
+    let mut interrupt = pin!(async {
+        interrupted().await;
+        is_interrupted.store(true, Ordering::Relaxed);
+    });
+    for (index, (job, state)) in jobs.iter().zip(&mut states).enumerate() {
+        if is_list {
+            note(format!("source {} of {}: '{}'", index + 1, jobs.len(), job.topics.source.name));
+        }
+
+        let State { stored, checkpoint, tally, outcome } = state;
+        range::explain(job, stored.as_ref(), checkpoint);
+        *outcome = Some(if arguments.dry_run {
+            rounds::rehearse(job, checkpoint, tally, interrupt.as_mut()).await
+        } else {
+            rounds::copy(job, &mut stores[index], checkpoint, tally, interrupt.as_mut()).await
+        });
+        if is_interrupted.load(Ordering::Relaxed) {
+            break;
+        }
+    }
+    print_report(context, &jobs, &states)
+}
+
+/// Checks and plans the copy of one source, without disturbing a run that is under way.
+async fn prepare<'a>(
+    context: &'a Context,
+    arguments: &'a CopyArgs,
+    spec: OffsetSpec,
+    topics: Topics,
+) -> Result<(Job<'a>, State), Failure> {
+    let matcher = arguments.selection.at(context.clock.now_ms()).matcher()?;
     let name = name_of(arguments, &topics);
     let partitioner = arguments.partitioner.map_or_else(OnceLock::new, OnceLock::from);
     let mut job =
@@ -154,29 +214,31 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
 
     filter::require_fields(&job).await?;
 
-    // `Store::open` fences a run that is under way, so everything that can refuse comes first. That run may get further
-    // until then, so the checkpoint is read again afterwards.
-    let mut stored = checkpoint::peek(&job).await?;
-    let is_new = stored.is_none();
-    let mut checkpoint = range::plan(&job, stored.clone()).await?;
+    let stored = checkpoint::peek(&job).await?;
+    let checkpoint = range::plan(&job, stored.clone()).await?;
     // A relative time in a condition counts from the first run, as one in the range does.
     job.matcher = arguments.selection.at(checkpoint.plan.started_ms).matcher()?;
-    if is_new {
-        confirm_target(&job).await?;
+    Ok((job, State { stored, checkpoint, tally: Tally::new(), outcome: None }))
+}
+
+/// Fences a run that is under way, so everything else that can refuse comes first. That run may have got further since
+/// `prepare`, so the checkpoints are read again.
+async fn take_over<'a>(jobs: &'a [Job<'a>], states: &mut [State]) -> Result<Vec<Store<'a>>, Failure> {
+    let mut stores = Vec::new();
+    for (job, state) in jobs.iter().zip(&mut *states) {
+        let mut store = Store::open(job).await?;
+        state.stored = store.load().await?;
+        state.checkpoint = range::plan(job, state.stored.clone()).await?;
+        stores.push(store);
     }
 
-    let mut tally = Tally::new();
-    let outcome = if arguments.dry_run {
-        range::explain(&job, stored.as_ref(), &checkpoint);
-        rounds::rehearse(&job, &mut checkpoint, &mut tally).await
-    } else {
-        let mut store = Store::open(&job).await?;
-        stored = store.load().await?;
-        checkpoint = range::plan(&job, stored.clone()).await?;
-        range::explain(&job, stored.as_ref(), &checkpoint);
-        rounds::copy(&job, &mut store, &mut checkpoint, &mut tally).await
-    };
-    print_report(&job, &checkpoint, &tally, outcome)
+    // A source that waits for its turn keeps its range, even if this run ends before then.
+    for (store, state) in stores.iter_mut().zip(&*states).skip(1) {
+        if state.stored.is_none() {
+            store.save(&state.checkpoint).await?;
+        }
+    }
+    Ok(stores)
 }
 
 /// Derives the copy's name from everything that selects its records, so that the same command finds its checkpoint. A
@@ -210,13 +272,45 @@ fn name_of(arguments: &CopyArgs, topics: &Topics) -> String {
     }
 
     let checksum = crc32c(json!(selection).to_string().as_bytes());
-    format!("{NAME_PREFIX}{}.{}.{checksum:08x}", arguments.source, arguments.target)
+    format!("{NAME_PREFIX}{}.{}.{checksum:08x}", topics.source.name, topics.target.name)
 }
 
 /// Asks before a new copy that may be a mistake, because records cannot be taken out of a topic again.
-async fn confirm_target(job: &Job<'_>) -> Result<(), Failure> {
+async fn confirm_target(jobs: &[Job<'_>], states: &[State], is_list: bool) -> Result<(), Failure> {
+    let mut new_sources = Vec::new();
+    for (job, state) in jobs.iter().zip(states) {
+        if state.stored.is_none() {
+            new_sources.push(format!("'{}'", job.topics.source.name));
+        }
+    }
+    if new_sources.is_empty() {
+        return Ok(());
+    }
+
+    // All jobs have the same target and arguments.
+    let job = &jobs[0];
     let target = &job.topics.target;
     let mut concerns = Vec::new();
+    // If the target was forgotten, the last source has taken its place. A pattern may match an earlier copy.
+    if is_list {
+        concerns.push(format!(
+            "The last argument, '{}', is the target, and gets the records of {}.",
+            target.name,
+            new_sources.join(", ")
+        ));
+    }
+    if jobs.len() > 1 && job.topics.target_config.cleanup_policy.compact {
+        concerns.push(format!(
+            "Topic '{}' is compacted, so a source overwrites the keys that it shares with an earlier one.",
+            target.name
+        ));
+    }
+    let partitioner = states[0].checkpoint.plan.partitioner;
+    if states.iter().any(|state| state.checkpoint.plan.partitioner != partitioner) {
+        concerns.push(
+            "The sources are partitioned differently, so a key may end up in several partitions.".to_owned(),
+        );
+    }
     if job.topics.watermarks(target).await?.values().any(|offsets| !offsets.is_empty()) {
         concerns.push(format!(
             "Topic '{}' already has records, and this is a new copy, which does not look for duplicates among them.",
@@ -239,65 +333,80 @@ async fn confirm_target(job: &Job<'_>) -> Result<(), Failure> {
     confirm(Vec::new(), format!("{} Copy anyway?", concerns.join(" ")), &target.name).await
 }
 
-fn print_report(
-    job: &Job<'_>,
-    checkpoint: &Checkpoint,
-    tally: &Tally,
-    outcome: Result<Exit, Failure>,
-) -> Result<Exit, CommandError> {
+/// Prints one report for all sources, and returns the worst of their exit statuses.
+fn print_report(context: &Context, jobs: &[Job<'_>], states: &[State]) -> Result<Exit, CommandError> {
     let mut report = Report::new("topic copy", &COLUMNS);
-
     let mut total = Counts::default();
-    let mut overtaken = Vec::new();
-    for (partition, range) in &checkpoint.ranges {
-        let counts = tally.get(partition).copied().unwrap_or_default();
-        total.copied += counts.copied;
-        total.rejected += counts.rejected;
-        if range.is_overtaken {
-            overtaken.push(format!("{}-{partition}", job.arguments.source));
+    let mut worst = Exit::Success;
+    for (job, state) in jobs.iter().zip(states) {
+        for (partition, range) in &state.checkpoint.ranges {
+            let counts = state.tally.get(partition).copied().unwrap_or_default();
+            total.copied += counts.copied;
+            total.rejected += counts.rejected;
+
+            report.row(json!({
+                "source": &*job.topics.source.name,
+                "partition": partition,
+                "from": range.start,
+                "to": range.end,
+                "records": counts.copied,
+                "rejected": counts.rejected,
+                "result": result_of(job.arguments, range, counts),
+                "target": &*job.topics.target.name,
+                "group": job.name,
+            }));
         }
 
-        report.row(json!({
-            "source": job.arguments.source,
-            "partition": partition,
-            "from": range.start,
-            "to": range.end,
-            "records": counts.copied,
-            "rejected": counts.rejected,
-            "result": result_of(job.arguments, range, counts),
-            "target": job.arguments.target,
-            "group": job.name,
-        }));
+        let failures = failures_of(job, state);
+        worst = worst.max(exit_of(&failures));
+        for failure in failures {
+            report.fail(failure);
+        }
+
+        if matches!(state.outcome, Some(Ok(Exit::Interrupted))) {
+            worst = Exit::Interrupted;
+            if !job.arguments.dry_run {
+                note(CONTINUE);
+            }
+        }
     }
     report.total(json!({"records": total.copied, "rejected": total.rejected}));
 
+    report.print(&context.terminal)?;
+    Ok(worst)
+}
+
+/// Why the copy of one source is incomplete.
+fn failures_of(job: &Job<'_>, state: &State) -> Vec<Failure> {
+    let source = &*job.topics.source.name;
+    let ranges = &state.checkpoint.ranges;
+    let mut failures = Vec::new();
+
+    let mut overtaken = Vec::new();
+    for (partition, range) in ranges {
+        if range.is_overtaken {
+            overtaken.push(format!("{source}-{partition}"));
+        }
+    }
     if !overtaken.is_empty() {
         let message = format!(
             "the copy is incomplete: records of {} were deleted before they were read",
             overtaken.join(", ")
         );
-        report.fail(Failure::local(Exit::Failed, "RECORDS_DELETED", &job.arguments.source, message));
+        failures.push(Failure::local(Exit::Failed, "RECORDS_DELETED", source, message));
     }
 
     let undecided = job.undecided.lock().unwrap_or_else(PoisonError::into_inner);
-    for failure in undecided_failures(&job.arguments.source, &undecided) {
-        report.fail(failure);
-    }
-    if undecided.count == 0 && checkpoint.ranges.values().any(|range| range.has_undecided) {
+    failures.extend(undecided_failures(source, &undecided));
+    if undecided.count == 0 && ranges.values().any(|range| range.has_undecided) {
         let message = "the copy is incomplete: an earlier run left out records that the conditions cannot be applied to";
-        report.fail(Failure::local(Exit::Failed, "UNDECIDED_RECORDS", &job.arguments.source, message));
+        failures.push(Failure::local(Exit::Failed, "UNDECIDED_RECORDS", source, message));
     }
 
-    let is_interrupted = matches!(outcome, Ok(Exit::Interrupted));
-    match outcome {
-        Err(failure) if is_transient(&failure) => report.fail(failure.hint(CONTINUE)),
-        Err(failure) => report.fail(failure),
-        Ok(_) if is_interrupted && !job.arguments.dry_run => note(CONTINUE),
-        Ok(_) => {}
+    if let Some(Err(failure)) = state.outcome.clone() {
+        failures.push(if is_transient(&failure) { failure.hint(CONTINUE) } else { failure });
     }
-
-    let exit = report.print(&job.context.terminal)?;
-    Ok(if is_interrupted { Exit::Interrupted } else { exit })
+    failures
 }
 
 /// What has become of one source partition.

@@ -285,8 +285,8 @@ async fn pause_to_retry(job: &Job<'_>, failure: Failure, deadline: Instant) -> R
         return Ok(());
     }
 
-    let source = &job.arguments.source;
-    let target = &job.arguments.target;
+    let source = &*job.topics.source.name;
+    let target = &*job.topics.target.name;
     let name = &job.name;
     Err(match failure.error_code() {
         Some(ErrorCode::GroupAuthorizationFailed) => denied(source, target, "read", &format!("group:{name}")),

@@ -31,7 +31,7 @@ fn decodes(job: &Job<'_>) -> bool {
 
 async fn connect(job: &Job<'_>) -> Result<Decoding, Failure> {
     let mut decoding = Decoding::connect(job.context, &job.arguments.urls, JsonStyle::Plain).await?;
-    decoding.require_fields(&job.arguments.source, &job.arguments.selection.field).await?;
+    decoding.require_fields(&job.topics.source.name, &job.arguments.selection.field).await?;
     Ok(decoding)
 }
 

@@ -4,12 +4,11 @@
 //! Before it writes the batches, it stores a checkpoint with their source offsets, and with an *intent* for each: its
 //! producer ID and sequence number. After an interruption, the next run finds out from these which batches are missing.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{collections::BTreeMap, pin::Pin, time::Duration};
 
 use alluvium_cli_terminal::{
     notice::{note, waiting_for},
     output::Progress,
-    signals::interrupted,
 };
 use alluvium_client::failure::{Exit, Failure};
 use tokio::time::Instant;
@@ -32,14 +31,15 @@ const STICKY_OFFSETS: i64 = 64;
 /// If the source yields nothing for this long, the user is told.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Copies what `checkpoint` has left, and keeps it and `tally` up to date.
+/// Copies what `checkpoint` has left, and keeps it and `tally` up to date. Stops between rounds once `interrupt` is ready.
 pub(super) async fn copy(
     job: &Job<'_>,
     store: &mut Store<'_>,
     checkpoint: &mut Checkpoint,
     tally: &mut Tally,
+    interrupt: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Exit, Failure> {
-    let outcome = run_rounds(job, store, checkpoint, tally).await;
+    let outcome = run_rounds(job, store, checkpoint, tally, interrupt).await;
 
     // A deleted topic causes all kinds of errors.
     if outcome.is_err()
@@ -56,6 +56,7 @@ async fn run_rounds(
     store: &mut Store<'_>,
     checkpoint: &mut Checkpoint,
     tally: &mut Tally,
+    mut interrupt: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Exit, Failure> {
     let mut writer = Writer::new(job).await?;
     if !checkpoint.intents.is_empty() {
@@ -64,7 +65,6 @@ async fn run_rounds(
     checkpoint.end_round();
 
     let mut source = Source::new(job, checkpoint);
-    let mut interrupt = pin!(interrupted());
     let mut exit = Exit::Success;
     let mut next_round_at = Instant::now();
     while !source.reader.is_done() {
@@ -141,6 +141,7 @@ pub(super) async fn rehearse(
     job: &Job<'_>,
     checkpoint: &mut Checkpoint,
     tally: &mut Tally,
+    mut interrupt: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<Exit, Failure> {
     if !checkpoint.intents.is_empty() {
         note(
@@ -149,7 +150,6 @@ pub(super) async fn rehearse(
     }
 
     let mut source = Source::new(job, checkpoint);
-    let mut interrupt = pin!(interrupted());
     let mut first_rejection = None;
     while !source.reader.is_done() {
         tokio::select! {

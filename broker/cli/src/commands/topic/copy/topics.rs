@@ -1,4 +1,4 @@
-//! The source and the target topic of `topic copy`, and the checks that they can be used.
+//! The sources and the target topic of `topic copy`, and the checks that they can be used.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -15,6 +15,10 @@ use log_store::config::LogConfig;
 use uuid::Uuid;
 
 use super::NAME_PREFIX;
+use crate::commands::{
+    consume::select_topics,
+    topic::named::{has_wildcard, matches_pattern},
+};
 
 /// Bits of `topic_authorized_operations`.
 const READ: i32 = 1 << 3;
@@ -112,6 +116,43 @@ impl Topics {
             .map(|(partition, (start, end))| (partition.partition, start..end))
             .collect())
     }
+}
+
+/// Splits the arguments into the sources' names and patterns, and the target.
+pub(super) fn split_target(given: &[String]) -> Result<(&[String], &str), Failure> {
+    let Some((target, patterns)) = given.split_last().filter(|(_, patterns)| !patterns.is_empty()) else {
+        let failure = Failure::usage("TARGET", "a copy needs a source and a target");
+        return Err(failure.hint("alluvium topic copy SOURCE... TARGET"));
+    };
+
+    if has_wildcard(std::slice::from_ref(target)) {
+        let message = format!("the last argument is the target, and cannot be a pattern: '{target}'");
+        return Err(Failure::usage("TARGET", message).hint("add the name of the topic to write"));
+    }
+    if patterns.contains(target) {
+        let message = format!("'{target}' is both the source and the target");
+        let hint = "to read its records again, alluvium group seek GROUP --to POSITION";
+        return Err(Failure::usage("TARGET", message).hint(hint));
+    }
+    Ok((patterns, target.as_str()))
+}
+
+/// The topics that `consume` would read, without the target. Fails if a pattern matches no other topic.
+pub(super) async fn select_sources(
+    client: &Client,
+    patterns: &[String],
+    target: &str,
+) -> Result<Vec<Arc<str>>, Failure> {
+    let mut sources = select_topics(client, patterns).await?;
+    sources.retain(|source| **source != *target);
+
+    for pattern in patterns {
+        if !sources.iter().any(|source| matches_pattern(pattern, source)) {
+            let message = format!("no topic matches '{pattern}', except the target");
+            return Err(Failure::local(Exit::NotFound, "NO_SUCH_TOPIC", pattern, message));
+        }
+    }
+    Ok(sources)
 }
 
 /// The error for a missing permission. Its hint lists all that a copy needs.
