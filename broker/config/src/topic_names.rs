@@ -1,4 +1,4 @@
-//! The rules for topic names, and the names of the internal topics.
+//! The rules for topic names and their patterns, and the names of the internal topics.
 
 /// The topic that holds committed offsets and group metadata.
 pub const CONSUMER_OFFSETS: &str = "__consumer_offsets";
@@ -54,9 +54,70 @@ pub fn creation_error(name: &str) -> Option<String> {
     name_error(name)
 }
 
+/// Whether `name` matches `pattern`, in which `*` matches any characters.
+pub fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let mut pieces = pattern.split('*');
+    let prefix = pieces.next().unwrap_or_default();
+    let Some(mut rest) = name.strip_prefix(prefix) else { return false };
+    let Some(suffix) = pieces.next_back() else { return rest.is_empty() };
+
+    for piece in pieces {
+        let Some((_, after_piece)) = rest.split_once(piece) else { return false };
+        rest = after_piece;
+    }
+    rest.ends_with(suffix)
+}
+
+/// Whether `pattern` matches this topic. Internal topics such as `__consumer_offsets` match only their exact name or a
+/// pattern starting with `__`, so that `topic delete '*'` affects only user topics.
+pub fn selects_topic(pattern: &str, name: &str, is_internal: bool) -> bool {
+    let may_match_internal = !pattern.contains('*') || pattern.starts_with("__");
+    matches_pattern(pattern, name) && (!is_internal || may_match_internal)
+}
+
+/// The error message for a name or pattern that matches no topic.
+pub fn no_match_message(pattern: &str) -> String {
+    if pattern.contains('*') {
+        format!("no topic matches '{pattern}'")
+    } else {
+        format!("topic '{pattern}': no such topic")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_match_exactly_and_star_matches_anything() {
+        for (text, matching, not_matching) in [
+            ("orders", &["orders"][..], &["orders.eu", "order", "", "Orders"][..]),
+            ("orders.*", &["orders.", "orders.eu", "orders.eu.1"], &["orders", "orders-eu", "my.orders.eu"]),
+            ("*", &["a", "a.b", ""], &[]),
+            ("*.eu", &["orders.eu", ".eu", "a.eu.eu"], &["eu", "orders.eu.1"]),
+            ("a*b*c", &["abc", "a1b2c", "abbcc", "acbc"], &["acb", "ab", "abcd"]),
+            ("a*a", &["aa", "aba"], &["a"]),
+            ("a**b", &["ab", "axb"], &["a"]),
+            // Other regex and glob metacharacters are literal.
+            ("a.c", &["a.c"], &["abc"]),
+            ("a?", &[], &["ab"]),
+        ] {
+            for name in matching {
+                assert!(matches_pattern(text, name), "{text} means {name}");
+            }
+            for name in not_matching {
+                assert!(!matches_pattern(text, name), "{text} does not mean {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_pattern_selects_an_internal_topic_only_if_it_begins_like_one() {
+        assert!(selects_topic("*", "orders", false));
+        assert!(!selects_topic("*", CONSUMER_OFFSETS, true));
+        assert!(selects_topic("__*", CONSUMER_OFFSETS, true));
+        assert!(selects_topic(CONSUMER_OFFSETS, CONSUMER_OFFSETS, true));
+    }
 
     #[test]
     fn names_are_checked() {

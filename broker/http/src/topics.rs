@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use alluvium_api::topics::{Cluster, ListedTopic, Node, Topics};
-use alluvium_config::topic_names::is_listed_as_internal;
+use alluvium_config::topic_names::{is_listed_as_internal, no_match_message, selects_topic};
 use alluvium_formats::offset_spec::OffsetSpec;
+use alluvium_protocol::ErrorCode;
 use alluvium_service::{
     caller::{Caller, END, START},
     error::ServiceError,
     operations::{
         read::{self, Positions, format_cursor, locate},
-        topics::{self, Check, TopicSpec, find},
+        topics::{self, Check, TopicMetadata, TopicSpec, find},
     },
 };
 use axum::{Json, http::StatusCode};
@@ -22,7 +23,7 @@ use crate::{
     body::Sent,
     failure::HttpError,
     openapi::routes,
-    parameters::Path,
+    parameters::{Path, Query},
     settings::{Values, values_of},
 };
 
@@ -40,17 +41,52 @@ routes! {
     get "/v1/cluster" => describe_cluster,
 }
 
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::IntoParams))]
+#[serde(deny_unknown_fields)]
+struct ListTopicsParams {
+    /// Only these topics: names, or patterns such as `orders.*`, separated by commas or spaces. One that matches no
+    /// topic is an error.
+    topics: Option<String>,
+}
+
 /// List topics
-#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics",
+#[cfg_attr(feature = "openapi", utoipa::path(get, path = "/v1/topics", params(ListTopicsParams),
     responses((status = 200, body = Topics), (status = "default", body = crate::Failure))))]
-async fn list_topics(user: User) -> Reply<Topics> {
-    let topics = topics::list(&user).await?.topics.into_iter().map(|topic| ListedTopic {
+async fn list_topics(user: User, Query(params): Query<ListTopicsParams>) -> Reply<Topics> {
+    let mut listed = topics::list(&user).await?.topics;
+
+    if let Some(given) = &params.topics {
+        let patterns: Vec<&str> = given.split([',', ' ']).filter(|pattern| !pattern.is_empty()).collect();
+        if patterns.is_empty() {
+            return Err(ServiceError::invalid("name a topic, or a pattern such as 'orders.*'").into());
+        }
+
+        for &pattern in &patterns {
+            if !listed.iter().any(|topic| is_selected(pattern, topic)) {
+                if !pattern.contains('*') {
+                    // The list also lacks the topics that the user may not see. This error tells them apart.
+                    find(&user, pattern, /* auto_create */ false).await?;
+                }
+                return Err(
+                    ServiceError::new(ErrorCode::UnknownTopicOrPartition, no_match_message(pattern)).into()
+                );
+            }
+        }
+        listed.retain(|topic| patterns.iter().any(|pattern| is_selected(pattern, topic)));
+    }
+
+    let topics = listed.into_iter().map(|topic| ListedTopic {
         internal: topic.name.as_deref().is_some_and(is_listed_as_internal),
         name: topic.name.unwrap_or_default().to_string(),
         partitions: topic.partitions.len(),
         replicas: topic.partitions.first().map_or(0, |first| first.replicas.len()),
     });
     Ok(Json(Topics { topics: topics.collect() }))
+}
+
+fn is_selected(pattern: &str, topic: &TopicMetadata) -> bool {
+    selects_topic(pattern, topic.name.as_deref().unwrap_or_default(), topic.is_internal)
 }
 
 /// A topic to create. Omitted fields use the broker's defaults.

@@ -8,7 +8,7 @@ import { count, plural } from "./format.js";
 import { NONE_UNDECIDED, scan, withUndecided } from "./pager.js";
 import { isDecoded, stored, whole } from "./record.js";
 
-/** @import { Request, Undecided } from "./pager.js" */
+/** @import { PartitionName, Request, Source, Undecided } from "./pager.js" */
 /** @import { LogRecord, Records } from "./types.js" */
 
 /** The limits of one export, which the browser holds in memory. */
@@ -33,18 +33,23 @@ const cell = (text) => `"${(/^\s*[=+\-@]/.test(text) && Number.isNaN(Number(text
 const csvLine = ({ partition, offset, timestamp, key, value, headers, transaction }) =>
   `${[partition, offset, new Date(timestamp).toJSON(), ...[toText(key), toText(value), JSON.stringify(headers)].map(cell), transaction].join(",")}\r\n`;
 
-/** @param {{ unavailable: number[] }} page */
+/** @param {LogRecord} record */
+const csvLineWithTopic = (record) => `${cell(record.topic)},${csvLine(record)}`;
+
+/** @param {{ unavailable: PartitionName[] }} page */
 function requireComplete({ unavailable }) {
   if (unavailable.length) throw new Error(`Partition ${unavailable[0]} could not be read, so the export would be incomplete.`);
 }
 
-/** Yields all results of a search, a batch at a time. @param {string} topic @param {Request} request @param {AbortSignal} signal */
-async function* results(topic, request, signal) {
-  for (let [from, remaining] = [request.from, 1]; remaining > 0; ) {
-    for await (const page of scan(topic, { ...request, from }, BATCH, signal)) {
-      requireComplete(page);
-      [from, remaining] = [page.next, page.remaining];
-      if (!remaining || page.records.length >= BATCH) yield page;
+/** Yields all results of a search, a batch at a time. @param {Source[]} sources @param {Request} request @param {AbortSignal} signal */
+async function* results(sources, request, signal) {
+  for (const source of sources) {
+    for (let [from, remaining] = [request.from, 1]; remaining > 0; ) {
+      for await (const page of scan(source, { ...request, from }, BATCH, signal)) {
+        requireComplete(page);
+        [from, remaining] = [page.next, page.remaining];
+        if (!remaining || page.records.length >= BATCH) yield page;
+      }
     }
   }
 }
@@ -52,16 +57,16 @@ async function* results(topic, request, signal) {
 /**
  * Reads decoded records again, as they are stored or with `typed` JSON, in one request for those that are near each
  * other. Truncated records may be large, and are left to be read one at a time.
- * @param {string} topic @param {LogRecord[]} records @param {boolean} typed @param {AbortSignal} signal
+ * @param {LogRecord[]} records @param {boolean} typed @param {AbortSignal} signal
  */
-async function reread(topic, records, typed, signal) {
+async function reread(records, typed, signal) {
   /** @type {Map<LogRecord, LogRecord>} */
   const originals = new Map();
   const wanted = records.filter((it) => isDecoded(it) && !it.truncated).sort((a, b) => a.offset - b.offset);
   for (const first of wanted) {
     if (originals.has(first)) continue;
-    const { partition, offset } = first;
-    const near = new Map(wanted.filter((it) => it.partition === partition && offset <= it.offset && it.offset < offset + BATCH).map((it) => [it.offset, it]));
+    const { topic, partition, offset } = first;
+    const near = new Map(wanted.filter((it) => it.topic === topic && it.partition === partition && offset <= it.offset && it.offset < offset + BATCH).map((it) => [it.offset, it]));
     const limit = Math.max(...near.keys()) - offset + 1;
     for (const found of /** @type {Records} */ (await read(path`topics/${topic}/records?partition=${partition}&offset=${offset}&limit=${limit}&decode=${String(typed)}&typed=${String(typed)}&isolation=read_uncommitted`, { signal })).records) {
       const record = near.get(found.offset);
@@ -71,8 +76,12 @@ async function reread(topic, records, typed, signal) {
   return records.map((it) => originals.get(it) ?? it);
 }
 
-/** @param {string} topic @param {Request} request @param {{ records: LogRecord[], unavailable: number[], undecided: Undecided }} shown */
-export function exportRecords(topic, request, shown) {
+/**
+ * @param {string} name The topic, or the topics and patterns as they were typed. @param {Source} source @param {Request} request
+ * @param {{ records: LogRecord[], unavailable: PartitionName[], undecided: Undecided }} shown
+ */
+export function exportRecords(name, source, request, shown) {
+  const isOneTopic = typeof source === "string";
   const [progress, closed] = [h("p", { class: "faint", role: "status" }), new AbortController()];
   const content = [
     choice("Records", "scope", { page: `This page (${plural(shown.records.length, "record")})`, all: `All results, up to ${count(MAX_RECORDS)}` }),
@@ -80,16 +89,18 @@ export function exportRecords(topic, request, shown) {
     shown.records.some(isDecoded) && choice("Keys and values with a schema", "encoding", { stored: "The stored bytes", typed: "JSON with dates and numbers, for jq or DuckDB", decoded: "Decoded to JSON text, without the schema ID" }),
     progress,
   ];
-  const element = ask(`Export from ${topic}`, content, "Export", async ({ scope, format, encoding }) => {
+  const element = ask(`Export from ${name}`, content, "Export", async ({ scope, format, encoding }) => {
     if (scope === "page") requireComplete(shown);
-    const lines = format === "csv" ? ["\ufeffpartition,offset,time,key,value,headers,transaction\r\n"] : [];
+    // One topic follows the other, because merging them reads records more than once.
+    const sources = isOneTopic ? [source] : (await source(closed.signal)).map((topic) => async () => [topic]);
+    const lines = format === "csv" ? [`\ufeff${isOneTopic ? "" : "topic,"}partition,offset,time,key,value,headers,transaction\r\n`] : [];
     let [exported, omitted, characters, isCut] = [0, 0, 0, false];
     let undecided = NONE_UNDECIDED;
     const typed = encoding === "typed";
-    const lineOf = format === "csv" ? csvLine : typed ? typedLine : jsonLine;
-    for await (const page of scope === "all" ? results(topic, request, closed.signal) : [shown]) {
+    const lineOf = format === "csv" ? (isOneTopic ? csvLine : csvLineWithTopic) : typed ? typedLine : jsonLine;
+    for await (const page of scope === "all" ? results(sources, request, closed.signal) : [shown]) {
       undecided = withUndecided(undecided, page.undecided);
-      for (const record of encoding === "decoded" ? page.records : await reread(topic, page.records, typed, closed.signal)) {
+      for (const record of encoding === "decoded" ? page.records : await reread(page.records, typed, closed.signal)) {
         closed.signal.throwIfAborted();
         isCut = exported === MAX_RECORDS || characters > MAX_CHARACTERS;
         if (isCut) break;
@@ -102,7 +113,7 @@ export function exportRecords(topic, request, shown) {
       progress.textContent = `${plural(exported, "record")} so far`;
       if (isCut) break;
     }
-    download(`${topic}.${format}`, lines);
+    download(`${isOneTopic ? name : "records"}.${format}`, lines);
     const [first] = undecided.records;
     const incomplete = first && `. The export is incomplete: it leaves out ${plural(undecided.count, "record")} that may match, such as offset ${first.offset} of partition ${first.partition}`;
     const notes = [omitted > 0 && `, without ${count(omitted)} from aborted or pending transactions`, incomplete, isCut && ". That is the limit: use alluvium consume for the rest"];

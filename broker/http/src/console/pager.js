@@ -1,6 +1,6 @@
 // Loads a page of records in as many requests as the search takes, and shows its progress.
 
-import { read } from "./api.js";
+import { ApiError, read } from "./api.js";
 import { button, h, meter, notice, path, replace, search, span, update } from "./dom.js";
 import { and, count, plural, printable } from "./format.js";
 import { failure } from "./live.js";
@@ -8,7 +8,13 @@ import { failure } from "./live.js";
 /** @import { Child, LogRecord, Page, SearchPage } from "./types.js" */
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Request The body of a search request. */
 
-/** @typedef {SearchPage["undecided"]} Undecided The records that the conditions could not be applied to, or that an open transaction holds back. */
+/** @typedef {string | ((signal: AbortSignal) => Promise<string[]>)} Source One topic, or a function that lists several. */
+/** @typedef {number | string} PartitionName A partition's number, or `TOPIC-NUMBER` in a search of several topics. */
+/**
+ * The records that the conditions could not be applied to, or that an open transaction holds back.
+ * @typedef {{ count: number, records: { partition: PartitionName, offset: number, reason: string }[] }} Undecided
+ */
+/** @typedef {Omit<SearchPage, "unavailable" | "undecided"> & { unavailable: PartitionName[], undecided: Undecided }} Found */
 
 export const PAGE_RECORDS = 50;
 const NAMED_RECORDS = 3;
@@ -18,18 +24,85 @@ export const NONE_UNDECIDED = { count: 0, records: [] };
 /** @param {Undecided} earlier @param {Undecided} later @returns {Undecided} */
 export const withUndecided = (earlier, later) => ({ count: earlier.count + later.count, records: [...earlier.records, ...later.records].slice(0, NAMED_RECORDS) });
 
+/** @param {string} topic @param {Request} body @param {AbortSignal} signal @returns {Promise<Found>} */
+export const searchTopic = (topic, body, signal) => read(path`topics/${topic}/search`, { method: "POST", body, signal });
+
+/** Searches one of several topics, and names it in errors and partitions. @type {typeof searchTopic} */
+export async function searchNamed(topic, body, signal) {
+  const page = await searchTopic(topic, body, signal).catch((error) => {
+    if (!(error instanceof ApiError) || error.message.includes(`'${topic}'`)) throw error;
+    throw new ApiError(`topic '${topic}': ${error.message}`, error.status, error.code);
+  });
+  const records = page.undecided.records.map((it) => ({ ...it, partition: `${topic}-${it.partition}` }));
+  return { ...page, unavailable: page.unavailable.map((it) => `${topic}-${it}`), undecided: { ...page.undecided, records } };
+}
+
+/**
+ * Merges pages by timestamp, and returns the index of the page that each record comes from. It ends where a topic's
+ * next record is not known yet.
+ * @param {Found[]} pages @param {number} limit @param {boolean} forward
+ */
+function mergeOrder(pages, limit, forward) {
+  const queues = pages.map((page, at) => ({ at, times: page.records.map((it) => it.timestamp), hasMore: page.remaining > 0 }));
+  /** @type {number[]} */
+  const order = [];
+  while (order.length < limit && !queues.some((it) => it.hasMore && !it.times.length)) {
+    const next = queues.filter((it) => it.times.length).sort((a, b) => a.times[0] - b.times[0]).at(forward ? 0 : -1);
+    if (!next) break;
+    next.times.shift();
+    order.push(next.at);
+  }
+  return order;
+}
+
+/**
+ * Searches several topics as one. Its cursors are JSON objects that hold a cursor for each topic.
+ * @param {string[]} topics @param {Request & { limit: number }} body @param {AbortSignal} signal @returns {Promise<Found>}
+ */
+async function searchTopics(topics, body, signal) {
+  const cursors = String(body.from).startsWith("{") ? JSON.parse(String(body.from)) : null;
+  if (cursors && !topics.every((it) => Object.hasOwn(cursors, it))) throw new Error("More topics match now. Search again.");
+  /** @type {Found[]} */
+  const pages = [];
+  for (const topic of topics) pages.push(await searchNamed(topic, { ...body, from: cursors ? cursors[topic] : body.from }, signal));
+
+  // A topic's cursor must not pass the records that are left for the next page.
+  const order = mergeOrder(pages, body.limit, Boolean(body.forward));
+  for (const [at, page] of pages.entries()) {
+    const limit = order.filter((it) => it === at).length;
+    if (limit === page.records.length) continue;
+    pages[at] = limit
+      ? await searchNamed(topics[at], { ...body, from: page.first, limit }, signal)
+      : { ...page, records: [], next: page.first, scanned: 0, remaining: page.scanned + page.remaining, undecided: NONE_UNDECIDED };
+  }
+
+  const cursor = (/** @type {"first" | "next"} */ name) => JSON.stringify(Object.fromEntries(topics.map((topic, at) => [topic, pages[at][name]])));
+  const total = (/** @type {"preceding" | "scanned" | "remaining"} */ name) => pages.reduce((sum, page) => sum + page[name], 0);
+  return {
+    records: order.flatMap((at) => pages[at].records.splice(0, 1)),
+    first: cursor("first"),
+    next: cursor("next"),
+    preceding: total("preceding"),
+    scanned: total("scanned"),
+    remaining: total("remaining"),
+    unavailable: pages.flatMap((it) => it.unavailable),
+    undecided: pages.map((it) => it.undecided).reduce(withUndecided, NONE_UNDECIDED),
+  };
+}
+
 /**
  * Searches until `limit` records are found or none is left, and yields the result so far after each request.
- * @param {string} topic @param {Request} request @param {number} limit @param {AbortSignal} signal
- * @returns {AsyncGenerator<SearchPage>}
+ * @param {Source} source @param {Request} request @param {number} limit @param {AbortSignal} signal
+ * @returns {AsyncGenerator<Found>}
  */
-export async function* scan(topic, request, limit, signal) {
-  /** @type {SearchPage | undefined} */
+export async function* scan(source, request, limit, signal) {
+  const topics = typeof source === "string" ? source : await source(signal);
+  /** @type {Found | undefined} */
   let all;
   do {
     const body = { ...request, decode: true, from: all?.next ?? request.from, limit: Math.min(500, limit - (all?.records.length ?? 0)) };
-    /** @type {SearchPage} */
-    const page = await read(path`topics/${topic}/search`, { method: "POST", body, signal });
+    /** @type {Found} */
+    const page = await (typeof topics === "string" ? searchTopic(topics, body, signal) : searchTopics(topics, body, signal));
     all = all
       ? { ...all, records: [...all.records, ...page.records], next: page.next, scanned: all.scanned + page.scanned, remaining: page.remaining, undecided: withUndecided(all.undecided, page.undecided), unavailable: [...new Set([...all.unavailable, ...page.unavailable])] }
       : page;
@@ -37,7 +110,7 @@ export async function* scan(topic, request, limit, signal) {
   } while (all.remaining > 0 && all.records.length < limit);
 }
 
-/** @param {number[]} partitions */
+/** @param {PartitionName[]} partitions */
 export const unavailableNotice = (partitions) =>
   partitions.length > 0 && notice("bad",
     h("strong", {}, partitions.length > 5 ? `${count(partitions.length)} partitions are unavailable.` : `${partitions.length > 1 ? "Partitions" : "Partition"} ${and(partitions)} could not be read.`),
@@ -54,7 +127,7 @@ export const undecidedNotice = (undecided) =>
  * `back` means that it ends there instead.
  * @param {Page} page
  * @param {object} pager
- * @param {string} pager.topic
+ * @param {Source} pager.topic
  * @param {Request} pager.request
  * @param {boolean} pager.isSearch Whether the request has conditions.
  * @param {(records: LogRecord[]) => Child} pager.rows
@@ -64,7 +137,7 @@ export function pager(page, { topic, request, isSearch, rows, none }) {
   const element = h("div", { class: "stack" });
   const { cursor, back, record: _, ...query } = page.query;
   const [earlier, later] = request.forward ? ["Older", "Newer"] : ["Newer", "Older"];
-  /** @type {SearchPage | undefined} */
+  /** @type {Found | undefined} */
   let result;
   let [run, isRunning] = [new AbortController(), false];
   const shown = () => (back ? result?.records.toReversed() : result?.records) ?? [];

@@ -1,6 +1,7 @@
 // The console's figures are those of the CLI. The browser is in Berlin, and the CLI is given times in UTC.
 const assert = require("node:assert/strict");
 const { execFileSync } = require("node:child_process");
+const fs = require("node:fs");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { isDeepStrictEqual } = require("node:util");
 
@@ -59,6 +60,37 @@ async function compareSearch({ page, open, type }, cli) {
   await tokyo.close();
 }
 
+async function compareSeveralTopics({ page, open, press, type, sees, api }, cli) {
+  // The topics take turns, two records to one, and fill more than a page.
+  const start = Date.now() - 60_000;
+  const records = Array.from({ length: 60 }, (_, at) => ({ timestamp: start + at, value: `refund ${at}`, partition: 0 }));
+  for (const name of ["refunds.eu", "refunds.us"]) await api("topics", { name, partitions: 1 });
+  await api("topics/refunds.eu/records", { records: records.filter((_, at) => at % 3) });
+  await api("topics/refunds.us/records", { records: records.filter((_, at) => at % 3 === 0) });
+  const place = ({ topic, offset }) => [topic, String(offset)];
+  const expected = cli("search", "invoices", "refunds.*", "--text", "refund", "--reverse").map(place);
+  assert.equal(expected.length, 60);
+  const shown = () => cells(page, "Records", ["Topic", "Offset"]);
+
+  await open("topics/invoices/records");
+  await type("Search", "refund");
+  await type("Topics", "invoices, refunds.*\n");
+  await becomes(shown, expected.slice(0, 50));
+  await press("Older");
+  await becomes(shown, expected.slice(50));
+  await press("Newer");
+  await becomes(shown, expected.slice(0, 50));
+
+  await press("Export");
+  await page.getByLabel("Records", { exact: true }).last().selectOption("all");
+  const [download] = await Promise.all([page.waitForEvent("download"), press("Export")]);
+  const exported = fs.readFileSync(await download.path(), "utf8").trim().split("\n").map((line) => place(JSON.parse(line)));
+  assert.deepEqual(exported.sort(), expected.toSorted());
+
+  await open("topics/invoices/records?topics=invoices,returns.*");
+  await sees("No topic matches 'returns.*'");
+}
+
 async function compareSeek({ page, open, press, type, sees }, cli) {
   const [{ now, then, replayed }] = cli("group", "seek", "billing", "--to", INSTANT, "--dry-run");
   assert.deepEqual([now, then, replayed], [17, 10, 7]);
@@ -80,5 +112,6 @@ exports.sameFigures = async (user, program, brokers) => {
   await compareLag(user, cli, "shipping", [{ lag: 2, lost: 0 }, { lag: null, lost: 0 }]);
   await compareLag(user, cli, "audit", [{ lag: 7, lost: 20 }]);
   await compareSearch(user, cli);
+  await compareSeveralTopics(user, cli);
   await compareSeek(user, cli);
 };
