@@ -57,10 +57,8 @@ impl LagArgs {
             ("LAG_OVER_THRESHOLD", format!("group '{group}' is {bound}{lag} records behind, more than {max}"))
         } else if total.lag.is_none() {
             ("LAG_UNKNOWN", format!("group '{group}' {}", progress::unknown_lag(total)))
-        } else if let Some(message) = progress::possible_loss(group, total) {
-            ("LAG_UNKNOWN", message)
         } else {
-            return None;
+            ("LAG_UNKNOWN", progress::possible_loss(group, total)?)
         };
         Some(Failure::local(Exit::Unhealthy, name, group, message))
     }
