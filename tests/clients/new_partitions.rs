@@ -6,7 +6,7 @@ use super::{
 };
 use crate::support::toolchain;
 
-/// The script also runs a group without the setting, which must lose records.
+/// The script also runs a group with Kafka's behaviour, which must lose records.
 #[test]
 #[ignore = ".ci/run interop"]
 fn a_latest_group_loses_no_record_of_added_partitions() {

@@ -39,8 +39,8 @@ class Group:
 
 admin = AdminClient(common)
 admin.create_topics([NewTopic(topic, 3)])[topic].result()
-entry = ConfigEntry("offsets.new.partitions.from.start", "true", incremental_operation=AlterConfigOpType.SET)
-resource = ConfigResource(ResourceType.GROUP, f"{topic}-safe", incremental_configs=[entry])
+entry = ConfigEntry("offsets.new.partitions.from.start", "false", incremental_operation=AlterConfigOpType.SET)
+resource = ConfigResource(ResourceType.GROUP, f"{topic}-plain", incremental_configs=[entry])
 admin.incremental_alter_configs([resource])[resource].result()
 
 safe, plain = Group("safe"), Group("plain")
@@ -69,7 +69,7 @@ run_until(lambda: safe.reads(12) and plain.reads(12), Producer(common), 12)
 expected, last = set(sent[before:]), set(sent[-12:])
 run_until(lambda: last <= safe.seen and last <= plain.seen)
 lost, lost_by_plain = len(expected - safe.seen), len(expected - plain.seen)
-print(f"{protocol}: of {len(expected)} records, {lost} were skipped with the setting and {lost_by_plain} without it")
+print(f"{protocol}: of {len(expected)} records, {lost} were skipped by default and {lost_by_plain} with Kafka's behaviour")
 assert lost == 0 and lost_by_plain > 0
 
 for member in [*safe.members, *plain.members, safe.observer, plain.observer]:
