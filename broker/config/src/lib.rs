@@ -16,6 +16,7 @@
 
 pub mod bucket;
 mod certificates;
+mod client_settings;
 mod cluster;
 mod disputes;
 mod environment;
@@ -50,6 +51,10 @@ pub mod write_caching;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
+pub use client_settings::{
+    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, MECHANISM, OUTPUT, PASSWORD,
+    SECURITY, TIMEOUT, TOKEN, USER,
+};
 pub use cluster::{
     Difference, differences, find_dynamic, find_stated, is_applied_by_config, may_differ_by_broker,
 };
@@ -66,10 +71,7 @@ pub use names::{ALIASES, find, is_secret, why_not_dynamic};
 pub use peers::{Peers, check_cluster_id};
 pub use secure::ADMIN;
 pub use security::{ListenerSecurity, Security};
-pub use settings::{
-    BROKERS, CA, CERTIFICATE, CLIENT_ID, CLIENT_SETTINGS, COLOR, ClientSetting, Kind, MECHANISM, OUTPUT,
-    PASSWORD, SECURITY, SETTINGS, Scope, Setting, TIMEOUT, TOKEN, USER,
-};
+pub use settings::{Kind, SETTINGS, Scope, Setting};
 pub use sources::{Origin, Sources, config_files};
 pub use template::annotated;
 pub use toml_error::toml_error;
