@@ -34,14 +34,12 @@ pub(super) fn add_total(row: &mut Value, total: &TotalLag, terminal: &Terminal) 
 }
 
 fn add_figures(row: &mut Value, lag: Option<i64>, is_upper_bound: bool, terminal: &Terminal) {
-    row["lag"] = json!(lag);
+    row["lag"] = match lag {
+        Some(lag @ 1..) if is_upper_bound && terminal.is_table() => json!(format!("up to {lag}")),
+        _ => json!(lag),
+    };
     if is_upper_bound {
         row["upper_bound"] = json!(true);
-        if terminal.is_table()
-            && let Some(lag @ 1..) = lag
-        {
-            row["lag"] = json!(format!("up to {lag}"));
-        }
     }
 }
 
