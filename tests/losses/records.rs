@@ -275,7 +275,8 @@ fn each_preview_equals_the_loss() {
 #[test]
 #[ignore = ".ci/run long, not drawn"]
 fn each_preview_equals_the_loss_on_three_nodes() {
-    check_all(&Bench::start(Cluster::start));
+    // While a leader moves, its groups and its size in the bucket are unknown, so two previews would differ.
+    check_all(&Bench::start_with(Cluster::start, &["replica.moves.enable=false"]));
 }
 
 /// The likely mistake is the wrong unit.
