@@ -103,6 +103,25 @@ fn an_outage_fails_the_health_check_but_no_probe_or_rolling_restart() {
 }
 
 #[test]
+#[ignore = ".ci/run cluster"]
+fn sizes_in_the_bucket_are_unknown_after_a_restart_during_an_outage() {
+    let mut tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 10);
+    tiered.begin_outage();
+    tiered.stop(0, StopMode::Killed);
+    tiered.start_all();
+
+    let status = wait_for(|| {
+        let document: Value = serde_json::from_str(&tiered.run("tier status t -O json").stdout).ok()?;
+        let partition = document["data"][0].clone();
+        (partition["high_watermark"] == 10).then_some(partition)
+    });
+    let fields = ["uploaded_end", "objects", "remote_bytes", "pending_bytes"].map(|field| &status[field]);
+    assert_eq!(json!(fields), json!([null, null, null, null]), "{status}");
+    tiered.end_outage();
+}
+
+#[test]
 #[ignore = ".ci/run long"]
 fn every_one_of_many_partitions_is_reported_also_without_a_leader() {
     const PARTITIONS: usize = 2100;

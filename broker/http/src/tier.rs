@@ -163,10 +163,11 @@ fn to_partition(status: tier::PartitionStatus) -> TierPartition {
             local_start: Some(storage.local_start),
             uploaded_end: storage.uploaded_end,
             high_watermark: Some(storage.high_watermark),
-            objects: Some(storage.objects),
-            remote_bytes: Some(storage.remote_bytes),
+            // These three come from the manifest, as `uploaded_end` does.
+            objects: storage.uploaded_end.and(Some(storage.objects)),
+            remote_bytes: storage.uploaded_end.and(Some(storage.remote_bytes)),
+            pending_bytes: storage.uploaded_end.and(Some(storage.pending_bytes)),
             local_bytes: Some(storage.local_bytes),
-            pending_bytes: Some(storage.pending_bytes),
             pending_ms: Some(storage.pending_ms),
             ..named
         },

@@ -105,8 +105,9 @@ fn first_failure(of_topic: &[TierPartition]) -> Option<Failure> {
     })
 }
 
+/// A total is unknown if a part is.
 fn totals(partitions: &[TierPartition]) -> Value {
-    let sum = |field: fn(&TierPartition) -> Option<u64>| partitions.iter().filter_map(field).sum::<u64>();
+    let sum = |field: fn(&TierPartition) -> Option<u64>| partitions.iter().map(field).sum::<Option<u64>>();
     json!({
         "local_bytes": sum(|partition| partition.local_bytes),
         "remote_bytes": sum(|partition| partition.remote_bytes),
