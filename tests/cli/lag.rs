@@ -45,6 +45,8 @@ fn markers_and_aborted_records_are_not_lag() {
     assert_eq!(producer.produce(&mut wire, 12, ("lag-marked", id), "d"), 0);
     let table = run_ok("group lag lag-marked").stdout;
     assert!(table.contains("up to 1"), "{table}");
+    let preview = run_ok("topic trim lag-marked --before 12 --dry-run").stderr;
+    assert!(preview.contains("up to 12 records"), "{preview}");
     assert_eq!(producer.end(&mut wire, 5, false), 0);
 }
 

@@ -284,7 +284,8 @@ fn each_preview_equals_the_loss_on_three_nodes() {
 fn lowering_retention_asks_only_if_it_deletes_records() {
     let bench = Bench::start(Cluster::alone);
     bench.site.ok("topic create t -p 1");
-    bench.site.ok("produce t a b c");
+    // Of eight offsets or fewer that only the bucket has, the count is an upper bound.
+    bench.site.ok("produce t a b c d e f g h i");
 
     for harmless in ["retention.ms=1d", "retention.ms=30d", "local.retention.ms=30", "max.message.bytes=2MiB"]
     {
@@ -297,14 +298,14 @@ fn lowering_retention_asks_only_if_it_deletes_records() {
     eventually("the records are released", || bench.total("topic describe t", "bytes") == 0);
 
     let preview = bench.warnings_of("topic config set t retention.ms=30 --dry-run");
-    assert!(preview[0].starts_with("topic 't': deletes 3 records ("), "{preview:?}");
+    assert!(preview[0].starts_with("topic 't': deletes 9 records ("), "{preview:?}");
     bench.decline("topic config set t retention.ms=30", &preview);
     assert_eq!(bench.rows("topic config get t retention.ms")[0]["value"], "2592000000");
 
     let change = json!({"topic_settings": {"topic": "t", "settings": {"retention.ms": "30"}}});
     let for_the_console = ok(&bench.site.urls[0], "POST /v1/preview", json!({"changes": [change]}));
     assert_eq!(for_the_console["lines"], json!(preview));
-    assert_eq!(for_the_console["losses"][0]["records"], 3);
+    assert_eq!(for_the_console["losses"][0]["records"], 9);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 use super::loss::{Effect, Extent, Loss};
 use crate::monitoring::lag::count::records_in;
 
-/// A preview asks the leaders for this many exact counts. Its further figures are counts of offsets.
+/// A preview asks the leaders for this many exact counts. Its further figures are upper bounds.
 const MAX_COUNTS: usize = 64;
 
 /// How far a group has got in one partition.
@@ -95,7 +95,7 @@ impl Call for PullPositions {
     }
 }
 
-/// Fills in `unread` for the losses that delete records, and marks those whose offsets are not all records.
+/// Fills in `unread` for the losses that delete records, and marks those whose offsets may not all be records.
 pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
     let mut deletions: Vec<&mut Loss> =
         losses.iter_mut().filter(|loss| loss.effect == Effect::Deleted).collect();
@@ -111,9 +111,9 @@ pub(super) async fn add_unread(caller: &Caller, losses: &mut [Loss]) {
     for loss in &mut deletions {
         loss.omits_groups = !is_complete;
         let offsets = loss.records + loss.overdue_records;
-        let stored = if offsets == 0 { None } else { counter.records_after(loss, &BTreeMap::new()).await };
+        let stored = if offsets == 0 { Some(0) } else { counter.records_after(loss, &BTreeMap::new()).await };
         let has_gaps = stored.is_some_and(|records| records < offsets);
-        loss.is_upper_bound |= has_gaps;
+        loss.is_upper_bound |= has_gaps || stored.is_none();
 
         let Some(groups) = loss.topic.as_deref().and_then(|topic| readers.get(topic)) else { continue };
 
