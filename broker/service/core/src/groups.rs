@@ -347,6 +347,17 @@ impl Groups {
         }
     }
 
+    /// Gives this node's coordinators time to load, and returns whether all have. `commits` omits the others' groups.
+    pub async fn are_loaded(&self, broker: &Broker) -> bool {
+        let hosts = self.coordinators.all(broker);
+        let mut loaded = 0;
+        for host in &hosts {
+            host.wait_until_loaded(self.load_timeout).await;
+            host.read(|_| loaded += 1);
+        }
+        loaded == hosts.len()
+    }
+
     /// The committed offsets of all groups and queues.
     pub fn commits(&self, broker: &Broker) -> Vec<Position> {
         let image = broker.node.metadata();

@@ -223,8 +223,10 @@ fn a_loading_coordinator_reports_load_in_progress() {
         for (api, code) in codes(broker).await {
             assert_eq!(code, if api == "heartbeat" { 0 } else { 14 }, "{api}, while it loads");
         }
+        assert!(!broker.state::<Groups>().are_loaded(broker).await);
         assert_eq!(codes_of_invalid_requests(broker).await, EXPECTED);
         until("coordinators", async || codes(broker).await.iter().all(|(_, code)| *code != 14)).await;
+        assert!(broker.state::<Groups>().are_loaded(broker).await);
         let served = codes(broker).await;
         assert_eq!(served.iter().map(|(_, code)| *code).collect::<Vec<_>>(), SERVED, "{served:?}");
         assert_eq!(codes_of_invalid_requests(broker).await, EXPECTED);

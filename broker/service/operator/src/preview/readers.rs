@@ -7,6 +7,7 @@ use std::{
 };
 
 use alluvium_config::topic_names::CONSUMER_OFFSETS;
+use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use alluvium_service_core::{
     access::AccessCheck,
@@ -65,6 +66,10 @@ impl Call for PullPositions {
     const HAS_LARGE_RESPONSE: bool = true;
 
     async fn handle(self, broker: &Arc<Broker>, user: &Principal) -> Result<Readers, ServiceError> {
+        if !broker.state::<Groups>().are_loaded(broker).await {
+            return Err(ErrorCode::CoordinatorLoadInProgress.into());
+        }
+
         let mut readers = Readers::new();
         let mut queues = BTreeSet::new();
         for commit in broker.state::<Groups>().commits(broker) {
