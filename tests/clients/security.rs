@@ -104,7 +104,7 @@ fn java() {
             "start",
             "-e",
             "-f",
-            "x",
+            "%p",
             "-B",
             &broker.bootstrap,
         ]),
