@@ -209,9 +209,9 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
         "{left:?}"
     );
 
-    // Every client should have to consume empty batches. Compaction keeps a producer's last batch as an empty batch,
-    // unless a later transaction marker has bumped the producer epoch. With franz-go and the Java client, every marker
-    // bumps the epoch. So add batches from non-transactional producers.
+    // Every client should have to pass emptied batches, which a fetch leaves out. Compaction keeps a producer's last
+    // batch as an empty one, unless a later transaction marker has bumped the producer epoch. With franz-go and the Java
+    // client, every marker bumps the epoch. So add batches from non-transactional producers.
     let compressing = [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     for compression in compressing {
         last.append_idempotently("end of a producer", compression);
@@ -221,10 +221,7 @@ fn case(transactions: u32, write: impl FnOnce(&str), read: impl Fn(&str, &str, &
     for _ in 0..2 {
         last.append("end of a segment");
     }
-    eventually("compaction removes the producers' records", || {
-        last.batches().iter().all(|batch| batch.records == 0)
-    });
-    assert!(last.batches().len() >= compressing.len() * last.leaders.len(), "emptied batches stay");
+    eventually("a fetch returns none of the producers' batches", || last.batches().is_empty());
     assert_eq!(values(&mut last, "end after compaction"), [""; 0]);
     // A follower compacts its log on its own, and may not have finished.
     let left = values_in_rack(&last, "end after compaction", "c");
