@@ -133,7 +133,7 @@ impl Prober {
                 "1",
                 vec![("log.segment.bytes", SET, Some("1")), ("node.id", SET, Some("3"))],
             ),
-            ("of all brokers, fixed", "", vec![("num.partitions", SET, Some("3"))]),
+            ("of all brokers, fixed", "", vec![("node.id", SET, Some("3"))]),
             ("of a broker, hours", "1", vec![("log.retention.hours", SET, Some("3"))]),
             ("of a broker, delete", "1", vec![("log.segment.bytes", DELETE, None)]),
             ("of all brokers, delete", "", vec![("log.segment.bytes", DELETE, None)]),
