@@ -87,6 +87,10 @@ struct Run {
 
 impl Run {
     fn seek_repeatedly(&self, client: Client) {
+        // librdkafka 2.16 may repeat `auto.offset.reset` if a rebalance interrupts it, which would look like a seek.
+        let first_offsets = format!("group seek {} --topics {TOPIC} --to 0 --create --yes", client.name);
+        eventually("the group has offsets", || run(&mut alluvium(&self.brokers, &first_offsets), "").success);
+
         let mut members = Members::new(&self.brokers, client.name);
         for _ in 0..2 {
             members.add(client, 1, &member_settings(client));
