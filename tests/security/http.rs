@@ -48,7 +48,7 @@ fn commands_and_previews_work_without_the_http_port() {
     assert!(denied.contains("deletes 1 record") && denied.contains("AUTHORIZATION_FAILED"), "{denied}");
 
     let defaults = preview("cluster config set log.retention.ms=1");
-    assert!(defaults.contains("topics that you may not describe: deletes 3 records"), "{defaults}");
+    assert!(defaults.contains("topics that you may not describe: deletes up to 3 records"), "{defaults}");
     assert!(!defaults.contains("secret"), "{defaults}");
 }
 
