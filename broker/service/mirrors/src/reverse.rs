@@ -138,11 +138,16 @@ fn rejected(reason: String) -> ServiceError {
 }
 
 /// Corrects a status's reasons why topics are not copied, for those that the mirror is adopting or has just adopted.
-pub(super) fn explain_skipped(broker: &Broker, mirror: &Mirror, skipped: &mut BTreeMap<String, String>) {
+pub(super) fn explain_skipped(
+    broker: &Broker,
+    image: &MetadataImage,
+    mirror: &Mirror,
+    skipped: &mut BTreeMap<String, String>,
+) {
     skipped.retain(|topic, _| !mirror.topics.contains_key(topic.as_str()));
 
     let notes = lock(&broker.state::<Reversals>().notes);
-    for adoption in Adoption::all(&broker.node().metadata()) {
+    for adoption in Adoption::all(image) {
         if adoption.mirror != mirror.name {
             continue;
         }

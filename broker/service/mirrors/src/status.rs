@@ -23,6 +23,8 @@ use super::{
 const STALE_AFTER: Duration = Duration::from_secs(300);
 
 pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
+    // Taken before the wait: a topic whose adoption ends during it is neither in `mirror` nor in later metadata's adoptions.
+    let image = broker.node().metadata();
     let progress = if mirror.topics.is_empty() {
         HashMap::new()
     } else {
@@ -40,7 +42,7 @@ pub(super) async fn of(broker: &Arc<Broker>, mirror: &Mirror) -> MirrorStatus {
     let is_held_up = report.offsets_problem.is_some() && mirror.copied().next().is_some();
     let mut skipped = report.skipped;
     skipped.retain(|name, _| mirror.wants(name));
-    super::reverse::explain_skipped(broker, mirror, &mut skipped);
+    super::reverse::explain_skipped(broker, &image, mirror, &mut skipped);
 
     MirrorStatus {
         name: mirror.name.clone(),
