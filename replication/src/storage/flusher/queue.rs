@@ -157,6 +157,9 @@ const MAX_LINGER: Duration = Duration::from_micros(150);
 /// number, group commits are already large enough.
 const FEW_ENTRIES: usize = 8;
 
+/// The most group commits that do not linger, after one has lingered in vain.
+const MAX_LINGER_BACKOFF: u32 = 64;
+
 /// Maximum WAL overhead per entry, in bytes.
 pub(super) const RECORD_BYTES: usize = 48;
 
@@ -238,29 +241,38 @@ impl QueueState {
 /// fsyncs. To prevent the split, a small group commit waits until it has the usual number of entries. It waits no
 /// longer than the last fsync took, so its latency at most doubles.
 ///
-/// A number is usual once two group commits in a row have reached it. The steps of a transaction write one, two or three
-/// entries, and each would otherwise wait for as many as the step before.
+/// Not every load has such producers. The steps of one transaction write one, two or three entries, and nothing more
+/// comes until they are durable. So after each wait that gains no entry, twice as many group commits do not wait.
 #[derive(Debug, Default)]
 struct LingerEstimate {
     /// The entries in flight at the last group commit.
-    latest: usize,
     expected: usize,
     linger: Duration,
+    /// How many group commits did not linger after the last wait in vain. A wait that gains entries halves it.
+    backoff: u32,
+    /// How many of those are still to come.
+    rounds_until_linger: u32,
 }
 
 impl LingerEstimate {
-    /// Records a completed group commit: `entries` is how many entries it had, and `queued` how many more arrived
-    /// during its fsync.
-    fn synced(&mut self, entries: usize, queued: usize, took: Duration) {
-        let together = entries + queued;
-        self.expected = together.min(self.latest);
-        self.latest = together;
+    /// Records a completed group commit. `queued` is how many more entries arrived during its fsync.
+    fn synced(&mut self, gathered: &Gathered, queued: usize, took: Duration) {
+        self.expected = gathered.entries + queued;
         self.linger = took.min(MAX_LINGER);
+
+        match gathered.entries_before_linger {
+            None => self.rounds_until_linger = self.rounds_until_linger.saturating_sub(1),
+            Some(before) if before < gathered.entries => self.backoff /= 2,
+            Some(_) => {
+                self.backoff = (2 * self.backoff).clamp(1, MAX_LINGER_BACKOFF);
+                self.rounds_until_linger = self.backoff;
+            }
+        }
     }
 
     /// How many more entries the group commit should wait for.
     fn missing(&self, gathered: &Gathered) -> usize {
-        if self.expected > FEW_ENTRIES || gathered.bytes >= LINGER_BYTES {
+        if self.rounds_until_linger > 0 || self.expected > FEW_ENTRIES || gathered.bytes >= LINGER_BYTES {
             return 0;
         }
         self.expected.saturating_sub(gathered.entries)
@@ -394,6 +406,7 @@ impl Queue {
                 let deadline = *linger_deadline.get_or_insert_with(|| Instant::now() + state.estimate.linger);
                 let time_left = deadline.saturating_duration_since(Instant::now());
                 if !time_left.is_zero() {
+                    gathered.entries_before_linger.get_or_insert(gathered.entries);
                     state.awaited_entries = missing_entries;
                     state.gatherer_waits = true;
                     state = wait_for(&self.gathering, state, time_left);
@@ -424,7 +437,7 @@ impl Queue {
         let mut state = lock(&self.state);
         state.syncing = false;
         let queued = state.entries;
-        state.estimate.synced(gathered.entries, queued, took);
+        state.estimate.synced(gathered, queued, took);
 
         self.queued_bytes.fetch_sub(gathered.bytes as u64, Ordering::Relaxed);
         self.completed_rounds.fetch_add(1, Ordering::Relaxed);
@@ -496,6 +509,8 @@ impl Queue {
 pub(super) struct Gathered {
     bytes: usize,
     entries: usize,
+    /// `None` if the group commit did not linger.
+    entries_before_linger: Option<usize>,
 }
 
 #[cfg(test)]
@@ -504,51 +519,63 @@ mod tests {
 
     const BATCH: usize = 16 << 10;
 
-    fn missing(estimate: &LingerEstimate, entries: usize) -> usize {
-        estimate.missing(&Gathered { bytes: entries * BATCH, entries })
+    fn round(entries: usize) -> Gathered {
+        Gathered { bytes: entries * BATCH, entries, entries_before_linger: None }
+    }
+
+    /// Runs a group commit that begins with `entries`, and gets `late` more if it waits. Returns whether it did.
+    fn lingers(estimate: &mut LingerEstimate, entries: usize, late: usize) -> bool {
+        let waits = estimate.missing(&round(entries)) > 0;
+        if waits {
+            let gathered = Gathered { entries_before_linger: Some(entries), ..round(entries + late) };
+            estimate.synced(&gathered, 0, MAX_LINGER);
+        } else {
+            estimate.synced(&round(entries), late, MAX_LINGER);
+        }
+        waits
     }
 
     #[test]
     fn round_lingers_for_recently_acknowledged_producers() {
         let mut estimate = LingerEstimate::default();
         let took = Duration::from_micros(90);
-        estimate.synced(1, 0, took);
-        assert_eq!(missing(&estimate, 1), 0, "a producer alone never waits");
+        estimate.synced(&round(1), 0, took);
+        assert_eq!(estimate.missing(&round(1)), 0, "a producer alone never waits");
         // Four producers take turns: each group commit acknowledges two of them while the other two wait.
-        estimate.synced(2, 2, took);
-        estimate.synced(2, 2, took);
-        assert_eq!((missing(&estimate, 2), missing(&estimate, 4)), (2, 0));
+        estimate.synced(&round(2), 2, took);
+        assert_eq!((estimate.missing(&round(2)), estimate.missing(&round(4))), (2, 0));
         assert_eq!(estimate.linger, took);
-        estimate.synced(3, 0, 20 * MAX_LINGER);
-        assert_eq!(missing(&estimate, 3), 0, "a late producer is not waited for again");
+        estimate.synced(&round(3), 0, 20 * MAX_LINGER);
+        assert_eq!(estimate.missing(&round(3)), 0, "a late producer is not waited for again");
         assert_eq!(estimate.linger, MAX_LINGER);
-        // all producers but one stop
-        estimate.synced(1, 0, took);
-        assert_eq!(missing(&estimate, 1), 0);
     }
 
     #[test]
-    fn the_steps_of_one_transaction_do_not_linger() {
+    fn the_steps_of_one_transaction_rarely_linger() {
         let mut estimate = LingerEstimate::default();
-        for entries in [1, 2, 1, 1, 1, 3].repeat(3) {
-            assert_eq!(missing(&estimate, entries), 0);
-            estimate.synced(entries, 0, MAX_LINGER);
+        // Each step's entries, and those that come a moment later: the marker of the offsets, and the next first step.
+        let steps = [(2, 0), (1, 0), (1, 0), (1, 0), (2, 1), (1, 1)].repeat(200);
+        let mut waits_in_vain = 0;
+        for (entries, late) in steps {
+            waits_in_vain += usize::from(lingers(&mut estimate, entries, late) && late == 0);
         }
+        assert!(waits_in_vain < 40, "{waits_in_vain} of 200 transactions waited in vain");
+
+        let waits = (0..200).filter(|_| lingers(&mut estimate, 2, 2)).count();
+        assert!(waits > 130, "producers that take turns are waited for again, but only {waits} times");
     }
 
     #[test]
     fn large_round_does_not_linger() {
         let mut estimate = LingerEstimate::default();
-        estimate.synced(FEW_ENTRIES, 0, MAX_LINGER);
-        estimate.synced(FEW_ENTRIES, 0, MAX_LINGER);
-        assert_eq!(estimate.missing(&Gathered { bytes: 100, entries: 1 }), FEW_ENTRIES - 1);
+        estimate.synced(&round(FEW_ENTRIES), 0, MAX_LINGER);
+        assert_eq!(estimate.missing(&round(1)), FEW_ENTRIES - 1);
         assert_eq!(
-            estimate.missing(&Gathered { bytes: LINGER_BYTES, entries: 1 }),
+            estimate.missing(&Gathered { bytes: LINGER_BYTES, ..round(1) }),
             0,
             "the sync is worth it"
         );
-        estimate.synced(FEW_ENTRIES, 1, MAX_LINGER);
-        estimate.synced(FEW_ENTRIES, 1, MAX_LINGER);
-        assert_eq!(missing(&estimate, 1), 0, "the next round finds enough");
+        estimate.synced(&round(FEW_ENTRIES), 1, MAX_LINGER);
+        assert_eq!(estimate.missing(&round(1)), 0, "the next round finds enough");
     }
 }
