@@ -28,7 +28,7 @@ use super::{
     background::{Files, Job},
     space::Space,
 };
-use crate::{Partition, lock, wait, wait_for};
+use crate::{Partition, lock, metadata::METADATA_TOPIC_ID, wait, wait_for};
 
 /// A partition's delayed writes are due once they have this size.
 const PIECE_BYTES: Threshold<usize> = Threshold::new("delayed piece", 1024..=512 << 10);
@@ -173,7 +173,7 @@ impl WriteBehind {
             && queued.bytes + bytes <= MAX_PIECES * PIECE_BYTES.get()
             && self.bytes() + bytes <= self.max_bytes
             && self.space.is_ample()
-            && !partition.is_internal()
+            && partition.topic_id() != METADATA_TOPIC_ID
             && !partition.is_broken()
             && !writes.iter().any(starts_segment);
         drop(queued);

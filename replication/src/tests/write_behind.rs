@@ -11,7 +11,9 @@ use crate::{Node, Partition};
 
 /// The writes to the partition's segment since the last call.
 fn segment_writes(disk: &TestDisk) -> usize {
-    let is_segment = |event: &Event| matches!(event, Event::Wrote(path) if path.ends_with("orders-0/00000000000000000000.log"));
+    let segments = ["orders-0/00000000000000000000.log", "__consumer_offsets-0/00000000000000000000.log"];
+    let is_segment =
+        |event: &Event| matches!(event, Event::Wrote(path) if segments.iter().any(|end| path.ends_with(end)));
     disk.take_events().into_iter().filter(is_segment).count()
 }
 
@@ -24,15 +26,19 @@ struct Busy {
 }
 
 impl Busy {
-    /// A partition with 20 written batches, whose next ones are delayed.
     async fn start() -> Self {
+        Self::start_with("orders").await
+    }
+
+    /// A partition with 20 written batches, whose next ones are delayed.
+    async fn start_with(topic: &str) -> Self {
         let dir = memory_dir();
         let disk = TestDisk::default();
         let clock = Clock::new();
         disk.set_free(1 << 40);
         let node = Node::start(options_on(Arc::new(disk.clone()), dir.path(), &clock)).await.unwrap();
-        node.create_topics(vec![new_topic("orders", 1)], false).await.remove(0).unwrap();
-        let busy = Self { orders: reopened(&node, "orders"), node, disk, clock, dir };
+        node.create_topics(vec![new_topic(topic, 1)], false).await.remove(0).unwrap();
+        let busy = Self { orders: reopened(&node, topic), node, disk, clock, dir };
         busy.append(20).await;
         assert!(busy.orders.flushed().await);
         busy.disk.take_events();
@@ -62,11 +68,12 @@ impl Busy {
 
     async fn records_after_a_kill(self) -> usize {
         let Self { node, orders, disk, clock, dir } = self;
+        let topic = orders.topic().to_string();
         node.abandon();
         drop((orders, node));
         disk.heal_writes();
         let node = Node::start(options_on(Arc::new(disk), dir.path(), &clock)).await.unwrap();
-        let records = values(&reopened(&node, "orders"), 0).len();
+        let records = values(&reopened(&node, &topic), 0).len();
         node.shutdown().await;
         records
     }
@@ -80,6 +87,16 @@ async fn a_busy_partition_is_written_once_per_sweep_and_read_from_memory() {
         busy.append(1).await;
         assert_eq!(values(&busy.orders, offset).len(), 1);
     }
+    let writes = segment_writes(&busy.disk);
+    assert!(writes as u128 <= 2 + begun.elapsed().as_millis() / 50, "{writes} writes");
+    assert_eq!(busy.records_after_a_kill().await, 320);
+}
+
+#[tokio::test]
+async fn committed_offsets_are_written_once_per_sweep_and_survive_a_kill() {
+    let busy = Busy::start_with("__consumer_offsets").await;
+    let begun = Instant::now();
+    busy.append(300).await;
     let writes = segment_writes(&busy.disk);
     assert!(writes as u128 <= 2 + begun.elapsed().as_millis() / 50, "{writes} writes");
     assert_eq!(busy.records_after_a_kill().await, 320);

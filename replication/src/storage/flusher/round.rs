@@ -20,7 +20,10 @@ use super::{
     segment_write::Writes,
     slow::Steps,
 };
-use crate::storage::{background::Job, write_behind::stop_after};
+use crate::{
+    Partition,
+    storage::{background::Job, write_behind::stop_after},
+};
 
 /// Minimum disk space preallocated past the log end of each internal partition.
 const PREALLOCATED_BYTES: u64 = 64 << 10;
@@ -178,6 +181,7 @@ impl Flusher {
             if !may_bypass_wal && !urgent.contains_key(&partition.replica()) {
                 let is_delayed = self.write_behind.try_delay(partition, writes, now);
                 if is_delayed {
+                    reserve_space(partition, writes);
                     continue;
                 }
             }
@@ -219,8 +223,7 @@ impl Flusher {
         let mut failed = HashSet::new();
         for Writes { partition, writes, result } in groups {
             match result {
-                Some(Ok(())) if partition.is_internal() => reserve_space(writes),
-                Some(Ok(())) => {}
+                Some(Ok(())) => reserve_space(partition, writes),
                 Some(Err(error)) => {
                     stop_after(partition, error);
                     failed.insert(partition.replica());
@@ -301,7 +304,11 @@ impl Flusher {
 
 /// Preallocates disk space for an internal topic, so that topic deletion and offset commits still work when other
 /// programs have filled the disk.
-fn reserve_space(writes: &[QueuedWrite]) {
+fn reserve_space(partition: &Partition, writes: &[QueuedWrite]) {
+    if !partition.is_internal() {
+        return;
+    }
+
     for write in writes {
         let QueuedWrite::Batch { segment, position, batch, .. } = write else { continue };
         let end = position + batch.size() as u64;
