@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::reconfiguration::{Convergence, Reconfiguration};
 use crate::{
-    FlusherStats, NodeId, Partition,
+    FetchWaiter, FlusherStats, NodeId, Partition,
     context::{
         NodeContext,
         selection::{Cursor, SharedPartitions, Subset},
@@ -121,6 +121,8 @@ struct Scan {
     peer_starts: Option<u64>,
     /// The flusher's counters at the last check. If they have not changed since, no log has grown.
     written: Option<FlusherStats>,
+    /// The end of the metadata log at the last search for new moves.
+    searched_for_moves: Option<i64>,
 }
 
 impl Scan {
@@ -134,6 +136,7 @@ impl Scan {
             live_peers: BTreeSet::new(),
             peer_starts: None,
             written: None,
+            searched_for_moves: None,
         }
     }
 
@@ -177,6 +180,21 @@ impl Scan {
         context.replicas.select(keys)
     }
 
+    /// `None` if the move must wait for an ISR check, because this node has not been the partition's leader at one.
+    fn begin_move(&mut self, partition: &Arc<Partition>) -> Option<Moving> {
+        let commit_index = partition.progress()?.commit_index;
+        // Checks skip a partition without followers, so this takes their place.
+        if partition.members().len() == 1 {
+            let committed = Some(Committed { index: commit_index, since: Instant::now() });
+            self.led
+                .insert(partition.key(), LeaderState { committed, ..LeaderState::new(partition.replica()) });
+        }
+
+        let state = self.led.get(&partition.key()).filter(|state| state.replica == partition.replica())?;
+        let previous_commit_index = Some(state.committed?.index);
+        Some(Moving { partition: Arc::downgrade(partition), commit_index, previous_commit_index })
+    }
+
     /// Returns all local replicas, and makes sure that none is skipped as caught up.
     fn all(&mut self, context: &NodeContext) -> Vec<Arc<Partition>> {
         self.led.retain(|(topic, index), _| context.replicas.partition(*topic, *index).is_some());
@@ -204,12 +222,12 @@ impl<'a> IsrPass<'a> {
     }
 }
 
-/// A partition that was being reassigned at the last ISR check.
+/// A partition that was being reassigned at the last ISR check, or has begun to be since.
 struct Moving {
     partition: Weak<Partition>,
-    /// The commit index at that check, which a learner must reach to be promoted.
+    /// The commit index at that time, which a learner must reach to be promoted.
     commit_index: u64,
-    /// What that check required of an in-sync replica.
+    /// What the last check required of an in-sync replica.
     previous_commit_index: Option<u64>,
 }
 
@@ -268,6 +286,27 @@ impl IsrTracker {
         }
         partition.forget_unsent(previous_commit_index.unwrap_or(0));
         self.update_in_sync(partition, topic, &progress, previous_commit_index, pass);
+    }
+
+    /// Between two ISR checks: begins to follow the moves that the metadata has gained.
+    fn follow_new_moves(&self, scan: &mut Scan, moving: &mut Vec<Moving>) {
+        let image = self.context.metadata();
+        if scan.searched_for_moves.replace(image.next_offset) == Some(image.next_offset) {
+            return;
+        }
+
+        for topic in image.topics.values().filter(|topic| !topic.is_settled()) {
+            for index in topic.indexes().filter(|index| topic.is_moving(*index)) {
+                if moving.len() == MAX_FOLLOWED_MOVES {
+                    return;
+                }
+                if let Some(partition) = self.context.partition(topic.id, index)
+                    && !moving.iter().any(|known| known.partition.as_ptr() == Arc::as_ptr(&partition))
+                {
+                    moving.extend(scan.begin_move(&partition));
+                }
+            }
+        }
     }
 
     /// Between two ISR checks: takes the next step of each move, and forgets those that have ended.
@@ -414,11 +453,26 @@ pub(crate) async fn watch_replicas(isr: Weak<IsrTracker>) {
     let mut metadata_commit_index = None;
     let mut next_full_check = 0;
     let mut moving = Vec::new();
+
+    let metadata_changes = Arc::new(FetchWaiter::default());
+    if let Some(isr) = isr.upgrade() {
+        isr.context.metadata.wait(&metadata_changes);
+    }
+
     for pass_number in 0_usize.. {
         let next_check = Instant::now() + ISR_CHECK_INTERVAL;
-        while !moving.is_empty() && Instant::now() + MOVE_STEP_INTERVAL < next_check {
+        loop {
+            if moving.is_empty() {
+                _ = tokio::time::timeout_at(next_check, metadata_changes.wake.notified()).await;
+            }
+            if Instant::now() + MOVE_STEP_INTERVAL >= next_check {
+                break;
+            }
+
+            // After a change, this also gives the nodes time to apply it, and to create their new replicas.
             tokio::time::sleep(MOVE_STEP_INTERVAL).await;
             let Some(isr) = isr.upgrade() else { return };
+            isr.follow_new_moves(&mut scan, &mut moving);
             isr.advance_moves(&mut moving);
         }
         tokio::time::sleep_until(next_check).await;

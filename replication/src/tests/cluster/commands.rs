@@ -54,9 +54,15 @@ fn a_raised_throttle_applies_at_once() {
     });
 }
 
-/// The leader notices the move at its next ISR check, and waits for no further one.
+/// Checks are 500 ms apart, so one of these moves begins long before the next.
 #[test]
-fn a_small_partition_moves_within_a_second() {
+fn a_small_partition_moves_without_waiting_for_an_isr_check() {
+    for delay_ms in [1000, 1170, 1340] {
+        move_small_partition_after(delay_ms);
+    }
+}
+
+fn move_small_partition_after(delay_ms: u64) {
     on_virtual_time(async {
         let mut cluster = Cluster::found(1, 3, Mutation::None).await;
         cluster.network.corrupt_no_frames();
@@ -64,14 +70,14 @@ fn a_small_partition_moves_within_a_second() {
         cluster.heal().await;
         cluster.settle().await;
         cluster.wait_for_leader(0).await.append_committed(batch(&["a"])).await.unwrap();
-        sleep_ms(1000).await;
+        sleep_ms(delay_ms).await;
 
         let to = Some(node_ids([1, 2, 3, 4]));
         let change = Move { topic: cluster.topics[0].id, partition: 0, to, pinning: Pinning::Pin };
         cluster.elected().await.reassign(vec![change]).await.remove(0).unwrap();
         assert!(cluster.is_moving().await);
-        sleep_ms(950).await;
-        assert!(!cluster.is_moving().await);
+        sleep_ms(450).await;
+        assert!(!cluster.is_moving().await, "after a delay of {delay_ms} ms");
         cluster.end().await;
     });
 }
