@@ -349,6 +349,11 @@ impl State {
 
     /// Counts the batches in the tail with a Raft index below `index`.
     fn tail_batches_below(&self, index: u64) -> usize {
+        // Unless other entries lie between the batches, the difference of the indexes is the answer.
+        let guess = self.tail.front().map_or(0, |first| index.saturating_sub(first.log_id.index)) as usize;
+        if self.tail.get(guess).is_some_and(|batch| batch.log_id.index == index) {
+            return guess;
+        }
         self.tail.partition_point(|batch| batch.log_id.index < index)
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::BytesMut;
 
 use super::{Anchor, Log, Place, State, TailBatch, entry::Entry, write::QueuedWrite};
 use crate::{ControlEntry, LeaderEpoch, LogId, RecordBatch};
@@ -27,10 +27,12 @@ impl Log {
     ) {
         // The iterator may take locks that other threads hold while they read the log. To avoid a deadlock, collect the
         // entries before locking the log.
-        let entries: Vec<Entry> = entries.into_iter().collect();
+        let entries = entries.into_iter();
+        let mut collected = Vec::with_capacity(entries.size_hint().1.unwrap_or(0));
+        collected.extend(entries);
 
         let mut state = self.state();
-        for entry in entries {
+        for entry in collected {
             let log_id = entry.log_id();
             if let Some(last) = state.last {
                 // Index gaps are allowed before non-batch entries, because openraft's storage test suite leaves such
@@ -122,20 +124,29 @@ impl Log {
         true
     }
 
-    /// Gives small batches that will stay in memory an allocation of their own. As slices of a receive buffer, they
-    /// would keep all of it alive.
+    /// Moves small batches that will stay in memory to one new allocation. As slices of a receive buffer, they would
+    /// keep all of it alive.
     pub fn detach(&self, writes: &mut [QueuedWrite]) {
+        let mut small: Vec<(LogId, &mut RecordBatch)> = Vec::with_capacity(writes.len());
         for write in writes {
-            let QueuedWrite::Batch { log_id, batch, .. } = write else { continue };
-            if batch.size() >= SHARED_BYTES {
-                continue;
+            if let QueuedWrite::Batch { log_id, batch, .. } = write
+                && batch.size() < SHARED_BYTES
+            {
+                small.push((*log_id, batch));
             }
-            batch.records = Bytes::copy_from_slice(&batch.records);
+        }
 
-            let mut state = self.state();
+        let mut copy = BytesMut::with_capacity(small.iter().map(|(_, batch)| batch.records.len()).sum());
+        for (_, batch) in &mut small {
+            copy.extend_from_slice(&batch.records);
+            batch.records = copy.split().freeze();
+        }
+
+        let mut state = self.state();
+        for (log_id, batch) in small {
             let at = state.tail_batches_below(log_id.index);
             if let Some(held) = state.tail.get_mut(at)
-                && held.log_id == *log_id
+                && held.log_id == log_id
             {
                 held.records = Some(batch.records.clone());
             }

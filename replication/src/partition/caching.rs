@@ -114,7 +114,11 @@ impl Partition {
             self.host.lane.push(Work::append(append));
             return Ok(());
         }
+        // openraft copies the future of an append several times in each turn, so it is kept small.
+        Box::pin(self.store_with_caching(append, previous)).await
+    }
 
+    async fn store_with_caching(self: &Arc<Self>, append: Append, previous: Option<LogId>) -> io::Result<()> {
         let segment = self.cacheable_segment(&append.writes, previous);
         let wanted = if segment.is_some() { Mode::Cached } else { Mode::Synced };
         let mut mode = self.cache.mode.lock().await;

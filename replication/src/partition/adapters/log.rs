@@ -415,7 +415,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         }
 
         self.partition.before_save_vote(vote).map_err(|violation| self.diverged(violation))?;
-        self.write(WalRecord::Vote { replica: self.partition.replica(), vote }).await?;
+        Box::pin(self.write(WalRecord::Vote { replica: self.partition.replica(), vote })).await?;
         self.partition.vote_saved(vote);
         Ok(())
     }
@@ -539,10 +539,12 @@ impl RaftLog {
         // The completion handles of `acks=0` and `acks=1` batches, each with the position of its batch in `entries`.
         let mut tickets = Vec::new();
         let mut continuity = Ok(());
+        let entries = entries.into_iter();
+        let mut writes = Vec::with_capacity(entries.size_hint().0);
 
         // `Log::append` collects this iterator, which saves a second vector. It ends before an entry that does not
         // continue the log.
-        let stored = entries.into_iter().enumerate().map_while(|(place, mut entry)| {
+        let stored = entries.enumerate().map_while(|(place, mut entry)| {
             let mut source_append_ms = None;
             if let Payload::Mirrored(write) = entry.payload {
                 source_append_ms = write.appended_ms();
@@ -565,7 +567,6 @@ impl RaftLog {
             }
             continuity.is_ok().then_some(entry)
         });
-        let mut writes = Vec::with_capacity(1);
         log.append(stored, self.partition.now_ms(), &mut writes);
         continuity.map_err(|violation| self.diverged(violation))?;
 

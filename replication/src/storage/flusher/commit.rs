@@ -133,9 +133,12 @@ impl Flusher {
     /// later records. Only that Raft group goes offline.
     pub(super) fn fold(&self, durable: &mut Durable, round: &mut Round) {
         let mut rejected: HashMap<ReplicaId, String> = HashMap::new();
+        let mut previous = None;
         round.records.retain(|record| {
             let replica = record.replica();
-            durable.touched.insert(replica);
+            if previous.replace(replica) != Some(replica) {
+                durable.touched.insert(replica);
+            }
             if !rejected.is_empty() && rejected.contains_key(&replica) {
                 return false;
             }

@@ -8,13 +8,16 @@ use log_store::{
 
 /// Maximum size of the records in one batch. A single record may exceed it.
 const BATCH_BYTES: Threshold<usize> = Threshold::new("coordinator batch", 256..=512 << 10);
+/// What a record usually takes in a batch, besides its key and value.
+const RECORD_OVERHEAD: usize = 10;
 /// The base sequence of a batch that the coordinator writes on behalf of a producer.
 const NO_SEQUENCE: i32 = -1;
 
 /// Packs records into batches of at most `BATCH_BYTES`. Each transaction's records get separate batches.
 pub(crate) fn batches(records: &[Record], now_ms: i64) -> Vec<RecordBatch> {
     let mut batches = Vec::new();
-    let mut builder = BatchBuilder::default();
+    let bytes: usize = records.iter().map(|record| record.size() + RECORD_OVERHEAD).sum();
+    let mut builder = BatchBuilder::default().capacity(bytes.min(BATCH_BYTES.get()));
     // The transaction of the records in `builder`.
     let mut transaction = None;
 
