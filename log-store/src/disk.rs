@@ -512,7 +512,7 @@ impl DiskFile for RealFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata()?.len())
+        sys::file_len(&self.file)
     }
 
     fn map(&self, range: Range<u64>) -> io::Result<Option<Bytes>> {

@@ -14,7 +14,7 @@ use std::{
 
 use memmap2::MmapMut;
 use rustix::{
-    fs::{FallocateFlags, Mode, OFlags},
+    fs::{AtFlags, FallocateFlags, Mode, OFlags, StatxFlags},
     io::{Errno, ReadWriteFlags, retry_on_intr},
     process::Rlimit,
 };
@@ -49,6 +49,11 @@ pub(crate) fn open(mut options: OpenOptions, path: &Path, direct: bool) -> io::R
 /// Makes a file's data and length durable.
 pub(crate) fn sync_data(file: &File) -> io::Result<()> {
     Ok(retry_on_intr(|| rustix::fs::fdatasync(file))?)
+}
+
+/// A file's length. This does not ask for its times: once they have been read, the next write must update the inode.
+pub(crate) fn file_len(file: &File) -> io::Result<u64> {
+    Ok(rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE)?.stx_size)
 }
 
 /// Makes everything on the file system of `dir` durable.

@@ -35,6 +35,10 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
+pub(crate) fn file_len(file: &File) -> io::Result<u64> {
+    Ok(file.metadata()?.len())
+}
+
 /// Unknown, so only a reboot counts as a loss of the page cache.
 pub(crate) fn mount_id(_dir: &Path) -> Option<u64> {
     None
