@@ -408,6 +408,7 @@ impl Connection {
             && self.waiting_for_budget.is_none()
             && self.may_take_more()
             && !self.backpressure
+            && !self.output.has_lent_socket()
     }
 
     /// Whether socket reads are paused because the flush queue is full. Reads are not paused if the node has given up

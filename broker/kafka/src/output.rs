@@ -1,7 +1,7 @@
 //! A connection's queue of unsent responses. Responses are kept as separate pieces to avoid copying.
 //!
 //! The in-memory pieces of all ready responses are sent in one vectored write. From the first file range on, a blocking
-//! thread sends the pieces, using a duplicate of the socket's descriptor.
+//! thread borrows the socket and sends the pieces. Meanwhile, no request is read.
 
 mod file;
 mod tls;
@@ -10,6 +10,7 @@ use std::{
     collections::VecDeque,
     future::Future,
     io::{self, IoSlice},
+    os::fd::AsFd,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -23,13 +24,7 @@ use bytes::{Buf, Bytes};
 use log_store::LogSlice;
 use prometheus::Histogram;
 use replication::Pacer;
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::{
-    io::{AsyncWrite, Interest},
-    net::TcpStream,
-    task::JoinHandle,
-    time::Instant,
-};
+use tokio::{io::AsyncWrite, net::TcpStream, task::JoinHandle, time::Instant};
 
 /// A connection yields to other connections after writing this many bytes from memory. The limit is needed because
 /// copying the bytes into the kernel occupies the worker.
@@ -85,6 +80,13 @@ struct Receipt {
     share: Share,
 }
 
+/// What a blocking thread returns.
+#[derive(Debug)]
+struct Sent {
+    stream: std::net::TcpStream,
+    bytes: io::Result<usize>,
+}
+
 /// The response queue of one connection.
 #[derive(Debug, Default)]
 pub struct Output {
@@ -96,7 +98,7 @@ pub struct Output {
     /// The number of pieces ever removed from the queue.
     removed: u64,
     /// The blocking thread that is sending the first pieces.
-    sending: Option<JoinHandle<io::Result<usize>>>,
+    sending: Option<JoinHandle<Sent>>,
     /// TLS only: plaintext copied from the front of the queue.
     collected: Bytes,
     /// TLS only: the file read in progress.
@@ -121,6 +123,11 @@ impl Output {
         self.pieces.is_empty() && !self.unflushed
     }
 
+    /// Whether a blocking thread has the socket.
+    pub(crate) fn has_lent_socket(&self) -> bool {
+        self.sending.is_some()
+    }
+
     /// Queues a response. Once it is written, its memory reservation (`share`) is released, and the time elapsed since
     /// `ready` is recorded in the `send` histogram.
     pub fn push(&mut self, response: EncodedResponse, share: Share, ready: Instant, send: &Histogram) {
@@ -143,16 +150,18 @@ impl Output {
         pacer: &Arc<Pacer>,
         written: &mut u64,
     ) -> Poll<io::Result<()>> {
-        let stream = match socket {
-            Socket::Plain(stream) => stream,
-            Socket::Tls(stream) => return self.poll_write_tls(stream, context, pacer, written),
-        };
-
         let mut turn = TURN_BYTES;
         loop {
-            let sent = match self.pieces.front() {
-                None => break,
-                Some(Piece::Encoded(_) | Piece::Slice(LogSlice::Bytes(_) | LogSlice::Mapped(_))) => {
+            let sent = match (&mut *socket, self.pieces.front()) {
+                (Socket::Tls(stream), _) => return self.poll_write_tls(stream, context, pacer, written),
+                (Socket::Lent, _) => ready!(self.poll_sending(socket, context))?,
+                (Socket::Plain(_), None) => break,
+                (Socket::Plain(stream), Some(Piece::Slice(LogSlice::File { .. }))) => {
+                    ready!(stream.poll_write_ready(context))?;
+                    self.start_sending(socket.lend()?, pacer);
+                    continue;
+                }
+                (Socket::Plain(stream), Some(_)) => {
                     if turn == 0 {
                         context.waker().wake_by_ref();
                         return Poll::Pending;
@@ -160,9 +169,6 @@ impl Output {
                     let sent = ready!(self.poll_write_bytes(stream, context, turn))?;
                     turn -= sent;
                     sent
-                }
-                Some(Piece::Slice(LogSlice::File { .. })) => {
-                    ready!(self.poll_send_file(stream, context, pacer))?
                 }
             };
             *written += sent as u64;
@@ -207,29 +213,29 @@ impl Output {
         Poll::Ready(Ok(sent))
     }
 
-    /// Sends the file range at the front of the queue, and the pieces after it, from a blocking thread. Resolves to the number of bytes sent.
-    fn poll_send_file(
-        &mut self,
-        stream: &TcpStream,
-        context: &mut Context<'_>,
-        pacer: &Arc<Pacer>,
-    ) -> Poll<io::Result<usize>> {
-        loop {
-            if let Some(sending) = &mut self.sending {
-                let result = ready!(Pin::new(sending).poll(context));
-                self.sending = None;
-                match result.map_err(io::Error::other)? {
-                    Ok(sent) => return Poll::Ready(Ok(sent)),
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => clear_write_readiness(stream),
-                    Err(error) => return Poll::Ready(Err(error)),
-                }
-            }
+    /// Lets a blocking thread send the file range at the front of the queue, and the pieces after it.
+    fn start_sending(&mut self, stream: std::net::TcpStream, pacer: &Arc<Pacer>) {
+        let pieces = self.pieces_for_thread();
+        let pacer = Arc::clone(pacer);
+        self.sending = Some(tokio::task::spawn_blocking(move || {
+            let bytes = file::send(stream.as_fd(), &pieces, &pacer);
+            Sent { stream, bytes }
+        }));
+    }
 
-            ready!(stream.poll_write_ready(context))?;
-            let socket = rustix::io::dup(stream)?;
-            let pieces = self.pieces_for_thread();
-            let pacer = Arc::clone(pacer);
-            self.sending = Some(tokio::task::spawn_blocking(move || file::send(&socket, &pieces, &pacer)));
+    /// Waits for that thread, and takes the socket back. Resolves to the number of bytes sent, which is 0 if it was full.
+    fn poll_sending(&mut self, socket: &mut Socket, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let sending = self.sending.as_mut().ok_or(io::ErrorKind::NotConnected)?;
+        let joined = ready!(Pin::new(sending).poll(context));
+        self.sending = None;
+
+        let Sent { stream, bytes } = joined.map_err(io::Error::other)?;
+        socket.take_back(stream)?;
+        // The connection must read again, or the next request would not wake it.
+        context.waker().wake_by_ref();
+        match bytes {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Ready(Ok(0)),
+            bytes => Poll::Ready(bytes),
         }
     }
 
@@ -285,44 +291,19 @@ impl Output {
     }
 }
 
-/// Clears Tokio's cached write readiness after another thread found the socket full. If the socket has since become
-/// writable, Tokio may already have received that event and would not get another. In that case the readiness is left
-/// set.
-fn clear_write_readiness(stream: &TcpStream) {
-    let probe = || {
-        let mut socket = [PollFd::new(stream, PollFlags::OUT)];
-        match poll(&mut socket, Some(&Timespec::default()))? {
-            0 => Err(io::ErrorKind::WouldBlock.into()),
-            _ => Ok(()),
-        }
-    };
-
-    // Ignore errors: the next write will hit and report the same one.
-    let _: io::Result<()> = stream.try_io(Interest::WRITABLE, probe);
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::fd::OwnedFd;
-
     use log_store::disk::{Access, Disk, RealDisk};
-    use tokio::{
-        io::AsyncReadExt,
-        net::TcpListener,
-        time::{sleep, timeout},
-    };
+    use tokio::{io::AsyncReadExt, net::TcpListener, time::sleep};
 
     use super::*;
 
-    /// Returns three sockets: the client's end of a connection, the broker's end, and a duplicate of the broker's end.
-    /// The sending thread uses such a duplicate.
-    async fn connected() -> (TcpStream, TcpStream, OwnedFd) {
+    /// The client's end of a connection, and the broker's.
+    async fn connected() -> (TcpStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let (client, server) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let stream = server.expect("accepted").0;
-        let socket = rustix::io::dup(&stream).expect("a descriptor");
-        (client.expect("connected"), stream, socket)
+        (client.expect("connected"), server.expect("accepted").0)
     }
 
     /// The socket fills up many times, within file ranges and between them.
@@ -349,7 +330,7 @@ mod tests {
             }
         }
 
-        let (mut client, stream, _) = connected().await;
+        let (mut client, stream) = connected().await;
         let mut socket = Socket::Plain(stream);
         let mut output = Output { bytes: expected.len(), pieces: pieces.into(), ..Output::default() };
         let pacer = Arc::default();
@@ -366,44 +347,5 @@ mod tests {
         };
         tokio::join!(send, receive).0.expect("all is sent");
         assert!(received == expected && written == expected.len() as u64);
-    }
-
-    /// Tests a race. The `sendfile` thread finds the socket full. Before the connection task receives that result, the
-    /// socket becomes writable again. The task must still see the socket as writable.
-    #[tokio::test]
-    async fn write_readiness_is_not_lost_in_a_race() {
-        let (mut client, stream, socket) = connected().await;
-        let mut buffer = vec![0; 1 << 20];
-        for _ in 0..3 {
-            stream.writable().await.expect("the socket is open");
-            while rustix::io::write(&socket, &buffer).is_ok() {}
-            while let Ok(read) = timeout(Duration::from_millis(20), client.read(&mut buffer)).await {
-                read.expect("the socket is open");
-            }
-            sleep(Duration::from_millis(5)).await;
-            clear_write_readiness(&stream);
-            timeout(Duration::from_secs(20), stream.writable())
-                .await
-                .expect("there is room")
-                .expect("the socket is open");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_full_socket_is_waited_for() {
-        let (mut client, stream, socket) = connected().await;
-        let mut buffer = vec![0; 1 << 20];
-        stream.writable().await.expect("the socket is open");
-        // A full socket may have room again a moment later, as the client's end accepts more bytes. So fill the socket
-        // several times.
-        for _ in 0..5 {
-            while rustix::io::write(&socket, &buffer).is_ok() {}
-            sleep(Duration::from_millis(10)).await;
-        }
-        clear_write_readiness(&stream);
-        assert!(timeout(Duration::from_millis(20), stream.writable()).await.is_err(), "there is no room");
-        while timeout(Duration::from_millis(1), stream.writable()).await.is_err() {
-            assert_ne!(client.read(&mut buffer).await.expect("the socket is open"), 0);
-        }
     }
 }

@@ -22,6 +22,8 @@ pub enum Socket {
     Plain(TcpStream),
     /// Buffered, because rustls would otherwise read only 4 KiB per system call.
     Tls(Box<TlsStream<BufferedStream>>),
+    /// Another thread has the plain socket; see `Socket::lend`.
+    Lent,
 }
 
 impl Socket {
@@ -30,8 +32,27 @@ impl Socket {
         let stream = match self {
             Self::Plain(stream) => stream,
             Self::Tls(stream) => &mut stream.get_mut().0.stream,
+            Self::Lent => return Ok(()),
         };
         *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+        Ok(())
+    }
+
+    /// Takes a plain socket away from the runtime, whose thread would otherwise wake each time the socket has room again.
+    /// Until `take_back`, reads and writes fail.
+    pub fn lend(&mut self) -> io::Result<std::net::TcpStream> {
+        match std::mem::replace(self, Self::Lent) {
+            Self::Plain(stream) => stream.into_std(),
+            other => {
+                *self = other;
+                Err(io::ErrorKind::Unsupported.into())
+            }
+        }
+    }
+
+    /// Ends a loan. The socket has forgotten the wakers of earlier reads and writes.
+    pub fn take_back(&mut self, stream: std::net::TcpStream) -> io::Result<()> {
+        *self = Self::Plain(TcpStream::from_std(stream)?);
         Ok(())
     }
 
@@ -51,6 +72,7 @@ impl Socket {
                 stream.write_all(bytes).await?;
                 stream.flush().await
             }
+            Self::Lent => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 
@@ -77,6 +99,7 @@ impl AsyncRead for Socket {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 read => read,
             }),
+            Self::Lent => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
 }

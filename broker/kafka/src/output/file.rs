@@ -1,11 +1,6 @@
 //! Sends and reads ranges of segment files, on a thread that may wait for the disk.
 
-use std::{
-    io,
-    ops::Range,
-    os::fd::{AsFd, OwnedFd},
-    sync::Arc,
-};
+use std::{io, ops::Range, os::fd::BorrowedFd, sync::Arc};
 
 use alluvium_protocol::Piece;
 use bytes::Bytes;
@@ -34,7 +29,7 @@ const SOCKET_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 5_000_000 };
 ///
 /// # Errors
 /// Only if nothing was sent, because the next call meets the error again. `WouldBlock` means that the socket is full.
-pub(super) fn send(socket: &OwnedFd, pieces: &[Piece], pacer: &Arc<Pacer>) -> io::Result<usize> {
+pub(super) fn send(socket: BorrowedFd<'_>, pieces: &[Piece], pacer: &Arc<Pacer>) -> io::Result<usize> {
     let mut sender = Sender { socket, thread: PacedThread::new(pacer), sent: 0 };
     let result = pieces.iter().try_for_each(|piece| match piece {
         Piece::Encoded(bytes) | Piece::Slice(LogSlice::Bytes(bytes) | LogSlice::Mapped(bytes)) => {
@@ -52,7 +47,7 @@ pub(super) fn send(socket: &OwnedFd, pieces: &[Piece], pacer: &Arc<Pacer>) -> io
 }
 
 struct Sender<'a> {
-    socket: &'a OwnedFd,
+    socket: BorrowedFd<'a>,
     thread: PacedThread,
     sent: usize,
 }
@@ -73,9 +68,7 @@ impl Sender<'_> {
         while !range.is_empty() {
             self.thread.give_way();
             let len = STEP_BYTES.min(range.end - range.start) as usize;
-            self.write(|socket| {
-                log_store::sys::send_file(socket.as_fd(), descriptor, &mut range.start, len)
-            })?;
+            self.write(|socket| log_store::sys::send_file(socket, descriptor, &mut range.start, len))?;
         }
         Ok(())
     }
@@ -91,7 +84,7 @@ impl Sender<'_> {
     }
 
     /// Repeats a write until the socket takes some bytes, and returns their number.
-    fn write(&mut self, mut write: impl FnMut(&OwnedFd) -> Result<usize, Errno>) -> io::Result<usize> {
+    fn write(&mut self, mut write: impl FnMut(BorrowedFd<'_>) -> Result<usize, Errno>) -> io::Result<usize> {
         loop {
             match write(self.socket) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -108,7 +101,7 @@ impl Sender<'_> {
 
     /// Returns false on timeout.
     fn wait_writable(&self) -> io::Result<bool> {
-        match poll(&mut [PollFd::new(self.socket, PollFlags::OUT)], Some(&SOCKET_TIMEOUT)) {
+        match poll(&mut [PollFd::new(&self.socket, PollFlags::OUT)], Some(&SOCKET_TIMEOUT)) {
             Ok(ready) => Ok(ready > 0),
             Err(Errno::INTR) => Ok(true),
             Err(error) => Err(error.into()),
