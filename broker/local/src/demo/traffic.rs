@@ -112,9 +112,10 @@ async fn run_producer(
                 number += 1;
             }
             Some(delivery) = deliveries.recv() => {
-                let location = Location { partition: delivery.partition, offset: delivery.result? };
-                lock(&counters.tally).acknowledged(delivery.token, location);
-                counters.produced.fetch_add(1, Ordering::Relaxed);
+                for (offset, token) in (delivery.result?..).zip(delivery.tokens) {
+                    lock(&counters.tally).acknowledged(token, Location { partition: delivery.partition, offset });
+                    counters.produced.fetch_add(1, Ordering::Relaxed);
+                }
             }
         }
     }

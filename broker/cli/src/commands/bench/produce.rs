@@ -140,11 +140,14 @@ impl Load {
         Ok(stats)
     }
 
-    /// Counts a delivery, whose token is the scheduled send time of its record.
+    /// Counts a delivery, whose tokens are the scheduled send times of its records.
     fn count(&self, delivery: Delivery, stats: &mut Stats) {
-        match delivery.result {
-            Ok(_) => stats.count_record(delivery.token, micros(self.started_at.elapsed())),
-            Err(failure) => stats.count_failure(failure),
+        let now_micros = micros(self.started_at.elapsed());
+        for due_micros in delivery.tokens {
+            match &delivery.result {
+                Ok(_) => stats.count_record(due_micros, now_micros),
+                Err(failure) => stats.count_failure(failure.clone()),
+            }
         }
     }
 }

@@ -77,18 +77,26 @@ impl DeliveryStats {
         self.in_flight.lines.push_back(Some(line));
     }
 
-    /// Handles the result of sending one record. Returns false if the send failed with an error that the remaining
+    /// Handles the result of sending some records. Returns false if they failed with an error that the remaining
     /// records would hit too.
     pub(super) fn complete(&mut self, delivery: Delivery, input: &Input) -> bool {
-        let line = self.in_flight.complete(delivery.token);
-        let failure = match delivery.result {
-            Ok(_) => {
-                self.written += 1;
-                self.partitions.insert(delivery.partition);
-                return true;
+        let mut can_continue = true;
+        for token in delivery.tokens {
+            let line = self.in_flight.complete(token);
+            match &delivery.result {
+                Ok(_) => self.written += 1,
+                Err(failure) => can_continue &= self.note_failure(line, failure.clone(), input),
             }
-            Err(failure) => failure,
-        };
+        }
+
+        if delivery.result.is_ok() {
+            self.partitions.insert(delivery.partition);
+        }
+        can_continue
+    }
+
+    /// Returns whether other records may still be written.
+    fn note_failure(&mut self, line: u64, failure: Failure, input: &Input) -> bool {
         let message = format!("{}: {}", input.position(line), failure.message);
         // The other kinds of failure, such as an unreachable cluster or a denial, would hit every record.
         let can_continue = failure.exit() == Exit::Failed;

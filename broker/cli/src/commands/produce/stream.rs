@@ -178,6 +178,9 @@ impl Stream<'_> {
             self.stats.note_sent(number, bytes);
             self.last_sent = number;
         }
+
+        // The batches leave now, while they are in the processor's cache, and not only once the producer's buffer is full.
+        tokio::task::yield_now().await;
         Ok(())
     }
 
