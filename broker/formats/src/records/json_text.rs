@@ -44,27 +44,31 @@ impl<'a> Visitor<'a> for Fields<'a> {
 /// The bytes of a JSON string. `None` if it has an unpaired surrogate.
 pub(super) fn unescape(string: &RawValue) -> Option<Vec<u8>> {
     let quoted = string.get();
-    let mut bytes = quoted.as_bytes()[1..quoted.len() - 1].to_vec();
-    if !quoted.contains('\\') {
-        return Some(bytes);
-    }
+    let content = &quoted.as_bytes()[1..quoted.len() - 1];
 
-    // JSON inside a string has an escaped quote every few bytes, and the parser is slow to restart after each. This loop
-    // writes every byte, and lets the next one overwrite a backslash, so that it has no branch to mispredict.
-    let mut len = 0;
-    let mut is_escaped = false;
-    let mut has_other_escapes = false;
-    for &byte in &quoted.as_bytes()[1..quoted.len() - 1] {
-        has_other_escapes |= is_escaped & (byte != b'"') & (byte != b'\\');
-        is_escaped = !is_escaped & (byte == b'\\');
-        bytes[len] = byte;
-        len += usize::from(!is_escaped);
+    // This loop has no branch, so the compiler vectorizes it.
+    let mut backslashes = 0_u32;
+    let mut escaped_quotes = 0_u32;
+    for (byte, next) in content.iter().zip(&quoted.as_bytes()[2..]) {
+        backslashes += u32::from(*byte == b'\\');
+        escaped_quotes += u32::from((*byte == b'\\') & (*next == b'"'));
     }
-    if has_other_escapes {
+    if backslashes == 0 {
+        return Some(content.to_vec());
+    }
+    // The closing quote counts as escaped after `\\`, but the first of those two backslashes does not.
+    if escaped_quotes < backslashes {
         return serde_json::from_str(quoted).ok().map(String::into_bytes);
     }
 
-    bytes.truncate(len);
+    // JSON inside a string has an escaped quote every few bytes, and the parser is slow to restart after each. Here, the
+    // next byte overwrites each backslash.
+    let mut bytes = vec![0; content.len() - backslashes as usize];
+    let mut len = 0;
+    for &byte in content {
+        bytes[len] = byte;
+        len += usize::from(byte != b'\\');
+    }
     Some(bytes)
 }
 
