@@ -9,6 +9,7 @@ use alluvium_cli_connection::{context::Context, diagnosis, settings::GlobalArgs}
 use alluvium_cli_terminal::{error::CommandError, signals::interruptible};
 use alluvium_client::failure::Exit;
 use clap::Subcommand;
+use futures_util::future::LocalBoxFuture;
 
 use super::{
     acl, api, asyncapi, bench, bundle, client, cluster, consume, exchange, generate, group, job, login,
@@ -99,7 +100,14 @@ impl MainCommand {
     }
 
     /// Runs the command, and prints its error if it fails.
-    pub async fn run(self, context: &Context, flags: &GlobalArgs) -> Exit {
+    ///
+    /// A future is compiled in the crate that boxes or polls it, and this one is optimized more than its caller.
+    #[inline(never)]
+    pub fn run<'a>(self, context: &'a Context, flags: &'a GlobalArgs) -> LocalBoxFuture<'a, Exit> {
+        Box::pin(self.dispatch(context, flags))
+    }
+
+    async fn dispatch(self, context: &Context, flags: &GlobalArgs) -> Exit {
         let is_local = self.is_local();
         // `interruptible` ends a command at Ctrl-C. The commands without it handle that signal themselves.
         let (name, result) = match self {
