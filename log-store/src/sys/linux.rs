@@ -53,7 +53,12 @@ pub(crate) fn sync_data(file: &File) -> io::Result<()> {
 
 /// A file's length. This does not ask for its times: once they have been read, the next write must update the inode.
 pub(crate) fn file_len(file: &File) -> io::Result<u64> {
-    Ok(rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE)?.stx_size)
+    match rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE) {
+        Ok(status) => Ok(status.stx_size),
+        // An old kernel or seccomp profile.
+        Err(Errno::NOSYS | Errno::PERM) => Ok(file.metadata()?.len()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Makes everything on the file system of `dir` durable.
