@@ -122,7 +122,6 @@ impl OpenBatch {
 /// The queue of batches from `Producer::send` to a partition's sender.
 pub(super) struct Accumulator {
     codec: Codec,
-    batch_bytes: usize,
     state: Mutex<State>,
     /// Notified when a batch is begun, and when the producer is dropped.
     changed: Notify,
@@ -132,6 +131,8 @@ pub(super) struct Accumulator {
 struct State {
     /// All but the last one are full.
     batches: VecDeque<OpenBatch>,
+    /// The size at which a batch is full.
+    batch_bytes: usize,
     /// The size of the last batch that was taken. The next one is allocated as large.
     last_bytes: usize,
     is_closed: bool,
@@ -139,24 +140,31 @@ struct State {
 
 impl Accumulator {
     pub(super) fn new(options: &ProducerOptions) -> Self {
-        Self {
-            codec: options.codec,
-            batch_bytes: options.batch_bytes,
-            state: Mutex::default(),
-            changed: Notify::new(),
-        }
+        let state = State { batch_bytes: options.batch_bytes, ..State::default() };
+        Self { codec: options.codec, state: Mutex::new(state), changed: Notify::new() }
+    }
+
+    pub(super) fn batch_bytes(&self) -> usize {
+        lock(&self.state).batch_bytes
+    }
+
+    /// Lowers the size of later batches. Those that wait keep theirs.
+    pub(super) fn limit_batches(&self, bytes: usize) {
+        let mut state = lock(&self.state);
+        state.batch_bytes = state.batch_bytes.min(bytes);
     }
 
     pub(super) fn push(&self, record: &NewRecord<'_>, token: u64) {
         let mut state = lock(&self.state);
+        let batch_bytes = state.batch_bytes;
         if let Some(last) = state.batches.back_mut()
-            && last.records.buffer_space + record.bytes <= self.batch_bytes
+            && last.records.buffer_space + record.bytes <= batch_bytes
         {
             return last.push(record, token);
         }
 
         let previous_bytes = state.batches.back().map_or(state.last_bytes, |full| full.records.buffer_space);
-        let mut batch = OpenBatch::new(self.codec, previous_bytes.min(self.batch_bytes).max(record.bytes));
+        let mut batch = OpenBatch::new(self.codec, previous_bytes.min(batch_bytes).max(record.bytes));
         batch.push(record, token);
         state.batches.push_back(batch);
         self.changed.notify_one();
@@ -180,7 +188,7 @@ impl Accumulator {
     /// Takes the oldest batch, once it is full or `linger` has passed. Returns `None` at once if there is no record.
     pub(super) async fn take(&self, linger: Duration) -> Option<OpenBatch> {
         let is_due = |state: &State| {
-            let may_grow = |batch: &OpenBatch| batch.records.buffer_space < self.batch_bytes;
+            let may_grow = |batch: &OpenBatch| batch.records.buffer_space < state.batch_bytes;
             state.is_closed || state.batches.len() > 1 || !state.batches.front().is_some_and(may_grow)
         };
         if !linger.is_zero() {

@@ -145,7 +145,7 @@ impl PartitionSender {
 
     /// Adds a batch, and splits it first if the broker has rejected one of its size.
     fn push_in_parts(&self, batch: Batch, in_flight: &mut VecDeque<Batch>) {
-        if batch.records.tokens.len() == 1 || batch.records.buffer_space <= self.options.batch_bytes {
+        if batch.records.tokens.len() == 1 || batch.records.buffer_space <= self.accumulator.batch_bytes() {
             return in_flight.push_back(batch);
         }
         for half in self.split_batch(&batch) {
@@ -396,7 +396,7 @@ impl PartitionSender {
             Attempt::TooLarge(_) if first.records.tokens.len() > 1 => {
                 let [head, tail] = self.split_batch(&first);
                 let larger_half = head.records.buffer_space.max(tail.records.buffer_space);
-                self.options.batch_bytes = self.options.batch_bytes.min(larger_half);
+                self.accumulator.limit_batches(larger_half);
                 in_flight.push_front(tail);
                 in_flight.push_front(head);
             }

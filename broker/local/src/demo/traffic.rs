@@ -112,7 +112,9 @@ async fn run_producer(
                 number += 1;
             }
             Some(delivery) = deliveries.recv() => {
-                for (offset, token) in (delivery.result?..).zip(delivery.tokens) {
+                let base_offset = delivery.result?;
+                for (position, token) in (0..).zip(delivery.tokens) {
+                    let offset = if base_offset < 0 { base_offset } else { base_offset + position };
                     lock(&counters.tally).acknowledged(token, Location { partition: delivery.partition, offset });
                     counters.produced.fetch_add(1, Ordering::Relaxed);
                 }
