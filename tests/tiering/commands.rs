@@ -118,6 +118,12 @@ fn sizes_in_the_bucket_are_unknown_after_a_restart_during_an_outage() {
     });
     let fields = ["uploaded_end", "objects", "remote_bytes", "pending_bytes"].map(|field| &status[field]);
     assert_eq!(json!(fields), json!([null, null, null, null]), "{status}");
+
+    let metrics = http_get(&tiered.node(0).admin, "/metrics");
+    assert!(metrics.contains(r#"alluvium_tier_pending_seconds{topic="t"}"#), "{metrics}");
+    for name in ["alluvium_tier_remote_bytes", "alluvium_tier_pending_bytes"] {
+        assert!(!metrics.contains(&format!(r#"{name}{{topic="t"}}"#)), "{metrics}");
+    }
     tiered.end_outage();
 }
 

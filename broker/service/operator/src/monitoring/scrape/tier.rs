@@ -80,22 +80,22 @@ fn add_topics(partitions: &[PartitionStatus], families: &mut Families) {
 
     for (topic, mut led) in topics {
         let mut gauge = |name, help, value: f64| families.gauge(name, help, &[("topic", topic)], value);
-        let help = "Bytes in the bucket, of the partitions that this node leads";
-        gauge(
-            "alluvium_tier_remote_bytes",
-            help,
-            led.iter().map(|partition| partition.remote_bytes as f64).sum(),
-        );
+        if let Some(bytes) = sum_of_loaded(&led, |partition| partition.remote_bytes) {
+            let help = "Bytes in the bucket, of the partitions that this node leads";
+            gauge("alluvium_tier_remote_bytes", help, bytes as f64);
+        }
 
         led.retain(|partition| partition.state != TierState::ReadOnly);
         let Some(pending_ms) = led.iter().map(|partition| partition.pending_ms).max() else { continue };
-        let help = "Bytes that wait for their upload";
-        gauge(
-            "alluvium_tier_pending_bytes",
-            help,
-            led.iter().map(|partition| partition.pending_bytes as f64).sum(),
-        );
+        if let Some(bytes) = sum_of_loaded(&led, |partition| partition.pending_bytes) {
+            gauge("alluvium_tier_pending_bytes", "Bytes that wait for their upload", bytes as f64);
+        }
         let help = "Time for which the oldest record has waited for its upload on this leader";
         gauge("alluvium_tier_pending_seconds", help, pending_ms as f64 / 1e3);
     }
+}
+
+/// `None` until the manifests of all partitions are loaded.
+fn sum_of_loaded(partitions: &[&PartitionStatus], bytes: fn(&PartitionStatus) -> u64) -> Option<u64> {
+    partitions.iter().map(|partition| partition.uploaded_end.map(|_| bytes(partition))).sum()
 }
