@@ -407,9 +407,10 @@ impl IsrTracker {
             let matched = progress.iter().find(|(member, _)| member == replica).map(|(_, index)| *index);
             // While a reassignment is adding a replica, the reported ISR omits that replica. Its in-sync bit is
             // still set as soon as it catches up. Otherwise a node could see the replica as out of sync when the
-            // reassignment completes.
-            let required_at_first_check =
-                if topic.moves.joining.contains(replica) { UNREACHED_INDEX } else { 0 };
+            // reassignment completes. One that votes has caught up, perhaps under the previous leader.
+            let is_learner =
+                topic.moves.joining.contains(replica) && !partition.voters().contains(&replica.0);
+            let required_at_first_check = if is_learner { UNREACHED_INDEX } else { 0 };
             let is_caught_up =
                 matched.unwrap_or(0) >= previous_commit_index.unwrap_or(required_at_first_check);
             if *replica == partition.replica() || (is_caught_up && self.membership.is_alive(*node)) {

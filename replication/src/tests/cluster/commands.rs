@@ -38,6 +38,17 @@ impl Cluster {
         cluster
     }
 
+    /// A partition with one record on nodes 1 to 3, and the empty node 4.
+    async fn with_a_spare_node() -> Self {
+        let mut cluster = Self::found(1, 3, Mutation::None).await;
+        cluster.network.corrupt_no_frames();
+        cluster.members.push(Member::new(4));
+        cluster.heal().await;
+        cluster.settle().await;
+        cluster.wait_for_leader(0).await.append_committed(batch(&["a"])).await.unwrap();
+        cluster
+    }
+
     async fn is_moving(&self) -> bool {
         self.elected().await.metadata().topics_by_id[&self.topics[0].id].is_moving(0)
     }
@@ -62,14 +73,36 @@ fn a_small_partition_moves_without_waiting_for_an_isr_check() {
     }
 }
 
+/// The new leader makes its first ISR check during the move.
+#[test]
+fn a_partition_whose_leader_has_moved_away_is_in_sync_at_once() {
+    for delay_ms in [1000, 1170, 1340] {
+        on_virtual_time(async {
+            let cluster = Cluster::with_a_spare_node().await;
+            sleep_ms(delay_ms).await;
+
+            let leader = cluster.wait_for_leader(0).await;
+            let controller = cluster.elected().await;
+            let topic = cluster.topics[0].id;
+            let leaving = controller.metadata().topics_by_id[&topic].node_of(0, leader.replica());
+            let mut to = node_ids([1, 2, 3, 4]);
+            to.retain(|node| Some(*node) != leaving);
+            let change = Move { topic, partition: 0, to: Some(to), pinning: Pinning::Pin };
+            controller.reassign(vec![change]).await.remove(0).unwrap();
+
+            while cluster.is_moving().await {
+                sleep_ms(5).await;
+            }
+            assert_eq!(cluster.wait_for_leader(0).await.in_sync(), u32::MAX, "after {delay_ms} ms");
+            drop((leader, controller));
+            cluster.end().await;
+        });
+    }
+}
+
 fn move_small_partition_after(delay_ms: u64) {
     on_virtual_time(async {
-        let mut cluster = Cluster::found(1, 3, Mutation::None).await;
-        cluster.network.corrupt_no_frames();
-        cluster.members.push(Member::new(4));
-        cluster.heal().await;
-        cluster.settle().await;
-        cluster.wait_for_leader(0).await.append_committed(batch(&["a"])).await.unwrap();
+        let cluster = Cluster::with_a_spare_node().await;
         sleep_ms(delay_ms).await;
 
         let to = Some(node_ids([1, 2, 3, 4]));
