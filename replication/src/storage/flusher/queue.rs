@@ -551,15 +551,12 @@ mod tests {
     }
 
     #[test]
-    fn the_steps_of_one_transaction_rarely_linger() {
+    fn waits_that_gain_nothing_become_rare() {
         let mut estimate = LingerEstimate::default();
-        // Each step's entries, and those that come a moment later: the marker of the offsets, and the next first step.
-        let steps = [(2, 0), (1, 0), (1, 0), (1, 0), (2, 1), (1, 1)].repeat(200);
-        let mut waits_in_vain = 0;
-        for (entries, late) in steps {
-            waits_in_vain += usize::from(lingers(&mut estimate, entries, late) && late == 0);
-        }
-        assert!(waits_in_vain < 40, "{waits_in_vain} of 200 transactions waited in vain");
+        // One client's steps, each of which follows the acknowledgement of the one before.
+        let steps = [1, 2, 1, 1, 1, 3].repeat(200);
+        let waits = steps.into_iter().filter(|entries| lingers(&mut estimate, *entries, 0)).count();
+        assert!(waits < 30, "{waits} waits in vain");
 
         let waits = (0..200).filter(|_| lingers(&mut estimate, 2, 2)).count();
         assert!(waits > 130, "producers that take turns are waited for again, but only {waits} times");
