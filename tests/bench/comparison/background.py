@@ -15,6 +15,8 @@ from .meter import Client, Sample, Turn, beside_writes, fill, repeated
 POLL_SECS = 0.01
 TIMEOUT_SECS = 900
 BYTES_PER_RECORD = 210
+# A broker reads less than this for other reasons.
+SCRUB_START_BYTES = 50e6
 
 
 def evict(files: list[Path]) -> None:
@@ -71,7 +73,7 @@ def scrub(cluster: Cluster) -> Turn:
         evict(cluster.segments(topic))
         read_before = usage.total(cluster.pids, "io", "read_bytes")
         cluster.command("cluster", "config", "set", "log.check.interval.ms=1000")
-        wait_until("the wait for a scrub", lambda: usage.total(cluster.pids, "io", "read_bytes") > read_before + 1e6)
+        wait_until("the wait for a scrub", lambda: usage.total(cluster.pids, "io", "read_bytes") > read_before + SCRUB_START_BYTES)
 
         with beside_writes(cluster, other) as sample:
             read_before = usage.total(cluster.pids, "io", "read_bytes")
