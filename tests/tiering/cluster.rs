@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use alluvium::protocol::messages::fetch::FetchRequest;
+use alluvium::protocol::{ErrorCode, messages::fetch::FetchRequest};
 use log_store::batch::BatchBuilder;
 use serde_json::json;
 
@@ -113,7 +113,12 @@ fn assert_leads_history(tiered: &Tiered, at: usize, [first, second]: [i32; 2]) {
     let leader = &mut Wire::open(&tiered.cluster.bootstrap[at]);
     let mut diverged = fetch_from(describe(leader, "t").topic_id, 0, 150, 0);
     diverged.topics[0].partitions[0].last_fetched_epoch = first;
-    assert_eq!(leader.call(&diverged, 13).responses[0].partitions[0].diverging_epoch.end_offset, 100);
+    // The leader must confirm its leadership for this answer, while the move is still changing its voters.
+    let answer = wait_for(|| {
+        let answer = leader.call(&diverged, 13).responses.remove(0).partitions.remove(0);
+        (answer.error_code != ErrorCode::NotLeaderOrFollower.number()).then_some(answer)
+    });
+    assert_eq!((answer.error_code, answer.diverging_epoch.end_offset), (0, 100));
     tiered.assert_log("t", 0..210);
     let bytes: u64 =
         tiered.segments(at, "t").iter().map(|it| it.metadata().expect("the size of a segment").len()).sum();
