@@ -554,11 +554,16 @@ mod tests {
     fn waits_that_gain_nothing_become_rare() {
         let mut estimate = LingerEstimate::default();
         // One client's steps, each of which follows the acknowledgement of the one before.
-        let steps = [1, 2, 1, 1, 1, 3].repeat(200);
-        let waits = steps.into_iter().filter(|entries| lingers(&mut estimate, *entries, 0)).count();
+        let mut waits = 0;
+        for entries in [1, 2, 1, 1, 1, 3].repeat(200) {
+            waits += usize::from(lingers(&mut estimate, entries, 0));
+        }
         assert!(waits < 30, "{waits} waits in vain");
 
-        let waits = (0..200).filter(|_| lingers(&mut estimate, 2, 2)).count();
+        let mut waits = 0;
+        for _ in 0..200 {
+            waits += usize::from(lingers(&mut estimate, 2, 2));
+        }
         assert!(waits > 130, "producers that take turns are waited for again, but only {waits} times");
     }
 
