@@ -31,6 +31,7 @@
 //! | [`wal`] | the node's write-ahead log (WAL) and checkpoints |
 //! | [`recovery`], [`caching`] | reopens the logs at startup; finds the batches that were acknowledged without a sync |
 //! | [`config`], [`retention`], [`compaction`] | topic settings and cleanup policies |
+//! | [`erasure`] | removes chosen records from batches |
 //! | [`repair`] | tools for a stopped node |
 //! | [`disk`], [`sys`] | file system interface and system calls |
 //! | [`threshold`], [`coverage`] | how randomized tests reach the rare paths, of the crates above this one too |
@@ -42,6 +43,7 @@ pub mod config;
 pub mod coverage;
 pub mod data_directory;
 pub mod disk;
+pub mod erasure;
 pub mod error;
 pub mod group;
 pub mod leader_epochs;

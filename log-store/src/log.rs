@@ -46,7 +46,9 @@ use std::{
 use bytes::Bytes;
 
 pub(crate) use self::clean::CLEANED;
-pub use self::clean::{Compacted, CompactionJob, CompactionResult, DirtyRange, hollow::Checkpointed};
+pub use self::clean::{
+    Compacted, CompactionJob, CompactionResult, DirtyRange, erase::Erased, hollow::Checkpointed,
+};
 pub use self::{
     entry::{Entry, EntryHead},
     measure::share_of,

@@ -11,10 +11,13 @@
 //! Segments that do not belong to their partition's log are moved to `<data>/unclaimed` too. After a power failure,
 //! such segments may hold nothing but unacknowledged records, so they are reported only once.
 
+mod erase;
+
 use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
+pub use self::erase::erase;
 use crate::{
     LogStoreError, ReplicaId,
     disk::{Access, Disk},

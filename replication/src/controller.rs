@@ -12,6 +12,7 @@ mod access;
 mod catalog;
 pub(crate) mod client;
 mod definitions;
+mod erasures;
 mod feature_levels;
 mod mirrors;
 mod pauses;
@@ -243,6 +244,7 @@ impl Controller {
     fn deletable_topic(&self, id: Uuid) -> Result<Arc<TopicInfo>, MetadataError> {
         let topic = self.topic(id)?;
         topic.require_unprotected()?;
+        self.context.metadata().require_erased_in_bucket(&topic)?;
         Ok(topic)
     }
 

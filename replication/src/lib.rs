@@ -26,7 +26,7 @@
 //! | `context`, `membership` | shared state: this node's resources, and its view of the cluster |
 //! | `controller` | changes of the metadata, from any node |
 //! | [`cluster`] | control loops: elections, placement, reconfiguration, repair |
-//! | `cleaner`, `retention`, [`tier`] | compaction, retention, and uploads to the bucket |
+//! | `cleaner`, `retention`, `erasure`, [`tier`] | compaction, retention, erasure, and uploads to the bucket |
 //! | [`node`] | the public facade, which starts all of the above |
 //! | [`recover`], [`restore`], [`doctor`] | tools for a stopped node |
 //!
@@ -57,6 +57,7 @@ pub mod cluster;
 mod context;
 mod controller;
 pub mod doctor;
+mod erasure;
 pub mod error;
 mod fuzz;
 mod membership;

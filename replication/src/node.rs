@@ -26,7 +26,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use log_store::{LeaderEpoch, ReplicaId};
+use log_store::{LeaderEpoch, ReplicaId, erasure::ErasedOffsets};
 use uuid::Uuid;
 
 #[cfg(test)]
@@ -49,6 +49,7 @@ use crate::{
     },
     context::{NodeContext, events::Event},
     controller::{Controller, SettingsPlan, client::ControllerClient},
+    erasure::Eraser,
     membership::{
         Membership,
         health::Assessment,
@@ -89,6 +90,7 @@ pub struct Node {
     dispatcher: Arc<Dispatcher>,
     cleaner: Arc<Cleaner>,
     retention: Arc<Retention>,
+    eraser: Arc<Eraser>,
     tier: Arc<Tier>,
 }
 
@@ -530,6 +532,14 @@ impl Node {
 
     pub fn change_mirrors(&self, plan: MirrorPlan) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(self.controller.change_mirrors(plan))
+    }
+
+    pub fn erase(
+        &self,
+        topic: Uuid,
+        parts: Vec<(i32, ErasedOffsets)>,
+    ) -> BoxFuture<'_, Result<(), MetadataError>> {
+        Box::pin(self.controller.erase(topic, parts))
     }
 
     pub fn replace_topic(&self, topic: Uuid, partitions: usize) -> BoxFuture<'_, Result<(), MetadataError>> {

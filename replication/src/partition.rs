@@ -17,6 +17,7 @@
 //! | `append` | the leader's append path |
 //! | `read` | reads for consumers |
 //! | `trim` | moves the log start offset and the local start offset |
+//! | `erasure` | hides erased records, and removes them from the segments |
 //! | `released`, `from_bucket` | tiered storage: reads from the bucket, and replicas that begin from it |
 //! | `mirroring` | copies of another cluster's partitions |
 //! | `returning` | the write block for a return to a mirror's source |
@@ -40,6 +41,7 @@ mod compacted;
 mod corruption;
 mod deletion;
 pub(crate) mod election;
+mod erasure;
 mod files;
 mod first_entry;
 pub(crate) mod from_bucket;
@@ -225,6 +227,7 @@ pub struct Partition {
     mirroring: Mirroring,
     returning: returning::Returning,
     deletion: Deletion,
+    erasure: erasure::ErasureState,
     pub(crate) remote: Remote,
 }
 
@@ -337,6 +340,11 @@ impl Partition {
     /// Whether the topic's `cleanup.policy` includes `compact`.
     pub fn is_compacted(&self) -> bool {
         self.log.load().as_ref().is_some_and(|log| log.config().cleanup_policy.compact)
+    }
+
+    /// Whether compaction may have removed records from this replica that others still have.
+    pub fn was_compacted(&self) -> bool {
+        self.is_compacted() || self.open_log().is_some_and(|log| log.cleaned_upto() > 0)
     }
 
     /// Compaction progress; `None` unless the log cleaner compacts this topic.

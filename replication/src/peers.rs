@@ -156,10 +156,12 @@ pub(crate) enum NodeRequest {
     LeadAlone,
     /// From the controller: a step towards a checkpoint of the offsets in the bucket.
     Checkpoint,
+    /// To the controller: reports the progress of erasures.
+    Erasure,
 }
 
 impl NodeRequest {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::NodeHeartbeat,
         Self::Leaders,
         Self::Register,
@@ -175,6 +177,7 @@ impl NodeRequest {
         Self::LogEnds,
         Self::LeadAlone,
         Self::Checkpoint,
+        Self::Erasure,
     ];
 
     fn kind(self) -> u8 {

@@ -82,6 +82,7 @@ pub(crate) struct ReplicasSetup {
 pub(crate) struct Replicas {
     /// `None` without tiered storage.
     pub(crate) store: Option<Arc<Store>>,
+    pub(crate) erasures_changed: tokio::sync::watch::Sender<()>,
     options: NodeOptions,
     pool: Arc<SegmentPool>,
     flusher: Arc<Flusher>,
@@ -232,6 +233,7 @@ impl Replicas {
             space,
             lanes,
             workers,
+            erasures_changed: Default::default(),
             reconciled_replica_ids: AtomicU64::new(0),
             confirmed_replica_ids: AtomicU64::new(0),
             timers,

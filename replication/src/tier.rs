@@ -31,7 +31,7 @@
 //! ```
 //! 1. A record is released only after this leader has written a manifest that lists it.
 //! 2. A manifest lists only objects that exist. Objects are deleted only after a successful write of a manifest without them.
-//! 3. Only a committed `Trim`, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
+//! 3. Only a committed `Trim` or erasure, a topic's settings or deletion, and an operator's reset remove offsets from the bucket.
 //!    Missing local state never does, unless a repair has accepted its loss and the log is compacted: its objects must
 //!    be replaced, or deleted keys would stay. A trim may be a mistake, so its records stay for the delete delay.
 //! 4. No byte from the bucket is served before its CRC is checked, and no fault of it looks like a deleted offset.
@@ -75,7 +75,7 @@ use tokio::sync::watch;
 
 pub use self::reports::{CheckpointStatus, PartitionStatus, Reset, TierState, TierStatus, Verification};
 pub use self::take_over::SUPERSEDED;
-pub use self::uploader::Removed;
+pub use self::uploader::{Removed, Unserved};
 use self::{
     archive_supervisor::ArchiveSupervisor,
     checkpoints::Checkpointer,

@@ -12,6 +12,7 @@
 pub mod clients;
 pub mod declarations;
 pub mod deleted_topics;
+pub mod erasures;
 pub mod error;
 pub mod exchanges;
 pub mod forwarding;

@@ -81,7 +81,7 @@ pub struct SearchPage {
 
 /// The records that may or may not belong to the result: the conditions could not be applied to them, for example
 /// because they do not decode, or an open transaction holds them back.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Undecided {
     pub count: u64,
@@ -89,7 +89,7 @@ pub struct Undecided {
     pub records: Vec<UndecidedRecord>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UndecidedRecord {
     pub partition: i32,

@@ -20,6 +20,7 @@ mod declarations;
 mod deleted_topics;
 mod dry_run;
 mod erased;
+mod erasures;
 mod exchanges;
 mod failure;
 mod forwarding;
@@ -103,7 +104,7 @@ fn registry_routes() -> Router {
 }
 
 openapi::routes! {
-    topics, deleted_topics,
+    topics, deleted_topics, erasures,
     producing, dry_run,
     reading, streaming,
     groups, pauses, seek,

@@ -112,7 +112,7 @@ async fn search_records(
 }
 
 /// Checks the size and number of the request's conditions, and compiles them.
-fn matcher_of(request: &SearchRequest, now_ms: i64) -> Result<Matcher, String> {
+pub(super) fn matcher_of(request: &SearchRequest, now_ms: i64) -> Result<Matcher, String> {
     let SearchRequest { text, key, header, headers, field, fields, text_or_field, .. } = request;
 
     let single = [text, key, header, field, text_or_field];

@@ -273,6 +273,10 @@ pub mod sqs {
     };
 }
 
+pub mod erase {
+    pub use alluvium_service_operator::erase::api::{Selection, confirm, poll, search, status};
+}
+
 pub mod tier {
     pub use alluvium_service_operator::tier::api::{
         Detachment, FinalFlush, Item, Outcome, PartitionStatus, Progress, Removal, Status, Storage, Task,

@@ -47,6 +47,7 @@ const MODULES: &[fn(&mut Broker)] = &[
     alluvium_service_mqtt::register,
     alluvium_service_operator::monitoring::register,
     alluvium_service_operator::preview::register,
+    alluvium_service_operator::erase::register,
 ];
 
 /// `None` without `remote.log.storage.url`. The bucket is not contacted yet.

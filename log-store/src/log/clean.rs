@@ -10,6 +10,7 @@
 //! its old position. The caller uses the last checkpoint to select safe segments. Compaction writes no WAL record,
 //! since Raft indexes and offsets do not change.
 
+pub(super) mod erase;
 pub(super) mod hollow;
 
 use std::{

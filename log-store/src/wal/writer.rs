@@ -1,5 +1,6 @@
 //! Writes and syncs WAL rounds (group commits), and creates and reuses WAL files.
 
+mod sweeping;
 mod zeroing;
 
 use std::{
@@ -204,6 +205,7 @@ pub struct WalFile {
     file: Arc<dyn DiskFile>,
     /// The byte range that may contain records.
     used: Range<u64>,
+    sweep: sweeping::Sweep,
 }
 
 impl WalFile {
@@ -213,7 +215,7 @@ impl WalFile {
     /// [`LogStoreError::Io`].
     pub(crate) fn open(disk: &dyn Disk, number: u32, path: PathBuf) -> Result<Self, LogStoreError> {
         let file = disk.open(&path, Access::Direct).map_err(LogStoreError::io("open", &path))?;
-        Ok(Self { number, path, file, used: 0..u64::MAX })
+        Ok(Self { number, path, file, used: 0..u64::MAX, sweep: sweeping::Sweep::default() })
     }
 
     /// Writes a group commit that recovery has read to its old position again, and syncs it.
@@ -563,6 +565,7 @@ impl WalWriter {
         let end = self.position + padded as u64;
         let used = &mut self.current.used;
         *used = used.start.min(self.position)..used.end.max(end);
+        self.current.sweep.note_write(self.position..end);
         if let Err(source) = self.current.file.write_all_at(&[IoSlice::new(bytes)], self.position) {
             self.phase = Phase::Failed;
             return Err(LogStoreError::io("write", &self.current.path)(source));

@@ -48,6 +48,7 @@ pub const ACL_GROUPS: &str = "acl.groups.version";
 
 /// Enables the dynamic values of the broker settings that 0.3.0 reads only at its start.
 pub const CONFIG: &str = "config.version";
+pub const ERASURE: &str = "erasure.version";
 
 /// The features whose level says that they are in use, so that it stays 0 until they are. With a level, `MQTT` reserves
 /// the names of its topics on all nodes, and `TIER` tells clients that the cluster has a bucket.
@@ -117,6 +118,7 @@ pub const FEATURES: &[Feature] = &[
         newest: 1,
         meaning: "1: run-time values of the broker settings that 0.3.0 reads only at its start; set on first use",
     },
+    Feature { name: ERASURE, baseline: 0, newest: 1, meaning: "1: erasing records; set on first use" },
 ];
 
 /// A feature that has no level above the baseline.

@@ -12,8 +12,8 @@ use uuid::Uuid;
 
 use super::{
     ArchiveInfo, BrokerInfo, Configs, FIRST_REPLICA, Gone, MetadataRecord, NodeId, PeerInfo, TopicInfo,
-    access::Access, catalog::Catalog, definitions::Definitions, delta::TopicDelta, features::FeatureLevels,
-    mirrors::MirrorEntries, stated::StatedSettings, tombstones::Tombstones,
+    access::Access, catalog::Catalog, definitions::Definitions, delta::TopicDelta, erasures::Erasures,
+    features::FeatureLevels, mirrors::MirrorEntries, stated::StatedSettings, tombstones::Tombstones,
 };
 
 /// An immutable snapshot of the cluster metadata. Each change creates a new image.
@@ -50,6 +50,7 @@ pub struct MetadataImage {
     pub catalog: Catalog,
     pub definitions: Definitions,
     pub mirrors: MirrorEntries,
+    pub erasures: Erasures,
     pub archive: Option<ArchiveInfo>,
     /// Offset of the next metadata record to apply.
     pub next_offset: i64,
@@ -190,6 +191,7 @@ impl MetadataImage {
             }
             MetadataRecord::CatalogEntry { topic, name, value } => self.catalog.apply(topic, name, value),
             MetadataRecord::Definition { key, value } => set_or_remove(&mut self.definitions, key, value),
+            MetadataRecord::Erasure(change) => self.erasures.apply(change),
             MetadataRecord::MirrorEntry { key, value } => set_or_remove(&mut self.mirrors, key, value),
         }
     }

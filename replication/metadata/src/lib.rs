@@ -17,7 +17,8 @@
 //! Read `topic` and `image` first. `record` has the format, `replay` reads the log, and `rewrite` compacts it.
 //! This crate knows neither Raft nor the network: `replication` holds the log and the current image, and makes changes.
 //! [`access`] has users, ACLs and quotas, [`catalog`] schedules,
-//! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, and [`features`] the feature levels.
+//! [`definitions`] the objects of AMQP, [`mirrors`] the state of mirrors, [`erasures`] the records that are being erased,
+//! and [`features`] the feature levels.
 
 pub mod access;
 mod archive;
@@ -26,6 +27,7 @@ pub mod catalog;
 pub mod cluster_id;
 pub mod definitions;
 pub mod delta;
+pub mod erasures;
 mod error;
 pub mod features;
 mod image;

@@ -33,6 +33,7 @@
 //! 21 archive          0  id 16, text URL, text cluster id of the owner, u32 generation
 //!                     1  the same, u8 is paused, u64 token of the marker
 //!                     2  nothing: the cluster has no archive any more
+//! 22 erasure          0  see `erasure`
 //! ```
 //! A topic, broker or broker configs record replaces earlier records for the same topic or broker.
 //!
@@ -53,9 +54,10 @@
 //!   version 3 during a reassignment. Version 4 is for undeleted topics.
 //! - Broker version 1 is written only for cluster members.
 //! - Older releases take the stated settings for the configs of a broker that does not exist, and keep them.
-//! - Kind 9 keeps out the releases that cannot read kinds 10 to 21.
+//! - Kind 9 keeps out the releases that cannot read kinds 10 to 22.
 
 mod access;
+mod erasure;
 mod fields;
 mod topic;
 
@@ -71,7 +73,7 @@ use self::fields::{
 };
 use super::{
     ArchiveInfo, BrokerInfo, Configs, Gone, NodeId, PeerInfo, REWRITE_BATCH, TopicInfo, access::AccessChange,
-    delta::TopicDelta, features::FeatureLevels, stated::StatedSettings,
+    delta::TopicDelta, erasures::ErasureChange, features::FeatureLevels, stated::StatedSettings,
 };
 
 /// A placeholder directory ID that stands for all lost nodes that the surviving node does not know about. The `Gone`
@@ -118,6 +120,7 @@ mod kind {
     pub(super) const ACCESS_KEY: u16 = 19;
     pub(super) const MIRROR_ENTRY: u16 = 20;
     pub(super) const ARCHIVE: u16 = 21;
+    pub(super) const ERASURE: u16 = 22;
 }
 
 /// A record of the metadata log.
@@ -185,6 +188,7 @@ pub enum MetadataRecord {
     Archive(ArchiveInfo),
     /// The cluster has stopped using tiered storage.
     ArchiveRemoved,
+    Erasure(ErasureChange),
 }
 
 impl MetadataRecord {
@@ -232,6 +236,7 @@ impl MetadataRecord {
             Self::Definition { .. } => kind::DEFINITION,
             Self::MirrorEntry { .. } => kind::MIRROR_ENTRY,
             Self::Archive(_) | Self::ArchiveRemoved => kind::ARCHIVE,
+            Self::Erasure(_) => kind::ERASURE,
             Self::Access(change) => access::kind_of(change),
         }
     }
@@ -298,6 +303,7 @@ impl MetadataRecord {
                     out.put_u64(archive.marker_token);
                 }
             }
+            Self::Erasure(change) => erasure::put(&mut out, change),
             Self::ArchiveRemoved => {}
             Self::BrokerGone { directory, gone } => {
                 out.put_slice(directory.as_bytes());
@@ -370,6 +376,7 @@ impl MetadataRecord {
                 is_paused: version == MOVABLE_ARCHIVE && bytes.try_get_u8()? != 0,
                 marker_token: if version == MOVABLE_ARCHIVE { bytes.try_get_u64()? } else { 0 },
             }),
+            (kind::ERASURE, 0) => Self::Erasure(erasure::get(bytes)?),
             (kind::ARCHIVE, REMOVED_ARCHIVE) => Self::ArchiveRemoved,
             (kind::CREDENTIAL, 0) => Self::Access(access::get_credential_change(bytes)?),
             (kind::DECOY_KEY, 0) => Self::Access(AccessChange::DecoyKey(access::get_secret(bytes)?)),

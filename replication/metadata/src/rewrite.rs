@@ -32,6 +32,7 @@ impl MetadataImage {
             + self.catalog.iter().len()
             + self.definitions.len()
             + self.mirrors.len()
+            + self.erasures.count()
     }
 
     /// The whole image as records.
@@ -48,11 +49,12 @@ impl MetadataImage {
             records.push(MetadataRecord::Archive(archive.clone()));
         }
 
-        // Write group configs and access rules before the topics, so that no node sees a topic without its ACLs.
+        // Write group configs, access rules and erasures before the topics, so that no node sees a topic without them.
         for (group, configs) in &self.group_configs {
             records.push(MetadataRecord::GroupConfigs { group: group.clone(), configs: configs.clone() });
         }
         records.extend(self.access.to_changes().into_iter().map(MetadataRecord::Access));
+        records.extend(self.erasures.to_changes().into_iter().map(MetadataRecord::Erasure));
 
         for (&directory, &gone) in &self.gone {
             records.push(MetadataRecord::BrokerGone { directory, gone });

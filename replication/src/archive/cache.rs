@@ -255,6 +255,14 @@ impl Cache {
         }
     }
 
+    /// Drops all that has been downloaded.
+    pub(crate) fn clear(&self) {
+        let mut entries = lock(&self.entries);
+        for entry in std::mem::take(&mut entries.ready) {
+            entries.all.remove(&entry.key);
+        }
+    }
+
     pub(crate) fn drop_idle(&self) {
         let mut entries = lock(&self.entries);
         let now = Instant::now();

@@ -15,7 +15,10 @@ use std::{fmt, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
 use log_store::{
-    BatchHeader, LeaderEpoch, RecordBatch, batch::crc32c, compaction::only_offsets,
+    BatchHeader, LeaderEpoch, RecordBatch,
+    batch::{BatchError, crc32c},
+    compaction::only_offsets,
+    erasure::Erasure,
     producer_state::EndedTransaction,
 };
 
@@ -327,6 +330,18 @@ impl Draft {
         self.aborted.extend(next.aborted);
         self.aborted.sort_unstable_by_key(|aborted| aborted.first_offset);
         self.aborted.dedup();
+    }
+
+    /// The batches of each block.
+    pub(crate) fn blocks(&self) -> impl Iterator<Item = &Bytes> {
+        self.blocks.iter().map(|(_, batches)| batches)
+    }
+
+    pub(crate) fn erase(&mut self, erasure: &Erasure) -> Result<(), BatchError> {
+        for (_, batches) in std::mem::take(&mut self.blocks) {
+            self.push(erasure.apply_to_all(batches.clone())?.unwrap_or(batches));
+        }
+        Ok(())
     }
 
     pub(crate) fn headers(&self) -> Vec<BatchHeader> {

@@ -15,9 +15,9 @@ use super::{
 use crate::{
     NodeId, Partition,
     context::{NodeContext, release_pauses::BEFORE_RELEASE},
-    controller::client::ControllerClient,
+    controller::{Controller, client::ControllerClient},
     membership::Membership,
-    metadata::MetadataRecord,
+    metadata::{MetadataRecord, erasures::Report},
     peers::{Failure, NodeRequest, RequestHandler, TIMEOUT, cancellation::Cancellation, unreachable},
     tier::Tier,
 };
@@ -30,6 +30,7 @@ pub type ClientHandler = Arc<dyn Fn(Bytes, Cancellation) -> BoxFuture<'static, O
 pub(crate) struct Dispatcher {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) controller: Arc<Controller>,
     pub(crate) controller_client: Arc<ControllerClient>,
     pub(crate) elections: Arc<Elections>,
     pub(crate) unclean: Arc<UncleanElections>,
@@ -88,6 +89,11 @@ impl Dispatcher {
                 Ok(Bytes::new())
             }
             NodeRequest::Checkpoint => self.tier.answer_controller(body).await.map_err(unreachable),
+            NodeRequest::Erasure => {
+                let reports = Report::decode_all(&body).map_err(unreachable)?;
+                self.controller.note_erasure_reports(reports).await.map_err(unreachable)?;
+                Ok(Bytes::new())
+            }
             NodeRequest::MoveLeader => self.move_leader(&body).await,
             NodeRequest::Client => self.handle_client(body, Cancellation::default()).await,
         }

@@ -35,6 +35,7 @@ use crate::{
         Controller,
         client::{ControllerClient, keep_producer_ids},
     },
+    erasure::{Eraser, erase_objects, erase_replicas, sweep_node},
     membership::{
         Membership, heartbeat::poll_heartbeats, liveness::watch_nodes, progress::watch_progress,
         threads::watch_threads,
@@ -155,6 +156,7 @@ impl Node {
         let dispatcher = Arc::new(Dispatcher {
             context: Arc::clone(&context),
             membership: Arc::clone(&membership),
+            controller: Arc::clone(&controller),
             controller_client: Arc::clone(&controller_client),
             elections: Arc::clone(&elections),
             unclean: Arc::clone(&unclean),
@@ -167,6 +169,7 @@ impl Node {
         });
         let cleaner = Cleaner::new(&context, &membership);
         let retention = Retention::new(&context, &membership);
+        let eraser = Eraser::new(&context, &controller, &controller_client, &tier);
 
         Self {
             context,
@@ -183,6 +186,7 @@ impl Node {
             dispatcher,
             cleaner,
             retention,
+            eraser,
             tier,
         }
     }
@@ -213,6 +217,9 @@ impl Node {
         self.context.spawn_loop("segment checks", &self.context, scrub_segments);
         self.context.spawn_loop("log cleaner", &self.cleaner, compact_logs);
         self.context.spawn_loop("freeing space", &self.context, reclaim_space);
+        self.context.spawn_loop("erasure in replicas", &self.eraser, erase_replicas);
+        self.context.spawn_loop("erasure in the bucket", &self.eraser, erase_objects);
+        self.context.spawn_loop("erasure in other files", &self.eraser, sweep_node);
         self.context.spawn_loop("tiered storage", &self.tier, run_uploads);
     }
 

@@ -11,8 +11,8 @@ use log_store::{
 use super::Partition;
 use crate::{ReplicationError, lock};
 
-/// Identifies the contents of a segment that is committed and no longer appended to. Compaction and truncation change
-/// at least one field.
+/// Identifies the contents of a segment that is committed and no longer appended to. Compaction, truncation and an
+/// erasure change at least one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SealedSegment {
     pub base_offset: i64,
@@ -20,6 +20,8 @@ pub struct SealedSegment {
     pub size: u64,
     /// The leader epoch of the last offset.
     pub epoch: u64,
+    /// Identifies the unfinished erasure that hides some of its records; 0 for none.
+    pub erasure: u64,
 }
 
 impl Partition {
@@ -40,7 +42,8 @@ impl Partition {
             let has_records = end_offset > applied.start.max(base_offset);
             if has_records {
                 let epoch = terms.iter().rfind(|row| row.start_offset < end_offset).map_or(0, |row| row.term);
-                sealed.push(SealedSegment { base_offset, end_offset, size, epoch });
+                let erasure = self.hidden_version(&(base_offset..end_offset));
+                sealed.push(SealedSegment { base_offset, end_offset, size, epoch, erasure });
             }
         }
         Ok((applied.start, sealed))
@@ -73,6 +76,10 @@ impl Partition {
         }
         let log = self.open_log().ok_or(io::ErrorKind::NotFound)?;
         self.host.space.admit().map_err(io::Error::other)?;
+        // The content may be from before an erasure.
+        if self.was_erased() && !self.sealed_segments().is_ok_and(|(_, sealed)| sealed.contains(segment)) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
 
         let path = log.key_file(segment.base_offset);
         write_cache_file(log.disk(), &path, content)?;

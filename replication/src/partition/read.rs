@@ -111,8 +111,28 @@ impl Partition {
         self.read_within(self.follower_offsets()?, request)
     }
 
-    /// Reads from the local log or from the bucket, whichever has the offset.
+    /// Reads all but the erased records.
     fn read_within(
+        self: &Arc<Self>,
+        offsets: Offsets,
+        request: ReadRequest,
+    ) -> Result<Readiness<ReadOutcome>, ReplicationError> {
+        let Some(hidden) = self.hidden() else { return self.read_stored(offsets, request) };
+        let is_rewritten = hidden.is_rewritten();
+        let Readiness::Ready(mut outcome) = self.read_stored(offsets, request)? else {
+            return Ok(Readiness::Pending);
+        };
+
+        // A read from the bucket reports a later local start offset.
+        let is_local = request.offset >= outcome.offsets.local_start.max(self.log().log_start());
+        if !(is_rewritten && is_local) {
+            hidden.hide_in(&mut outcome, request.waiting)?;
+        }
+        Ok(Readiness::Ready(outcome))
+    }
+
+    /// Reads from the local log or from the bucket, whichever has the offset.
+    fn read_stored(
         self: &Arc<Self>,
         offsets: Offsets,
         request: ReadRequest,

@@ -80,6 +80,7 @@ impl Partition {
             damage: Default::default(),
             restart: Default::default(),
             deletion: Default::default(),
+            erasure: Default::default(),
             remote: Default::default(),
             cache: Default::default(),
             lost_tail: LostTail::of(state),

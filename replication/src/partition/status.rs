@@ -171,8 +171,11 @@ impl Partition {
         max_bytes: usize,
         end: i64,
     ) -> Result<Vec<LogSlice>, ReplicationError> {
+        let hidden = self.hidden();
         let read = self.log().read(offset, max_bytes, true, end, Waiting::ForDisk);
-        read.map(|read| read.slices).map_err(|error| self.read_failed(error))
+        let slices = read.map_err(|error| self.read_failed(error))?.slices;
+        let Some(hidden) = hidden else { return Ok(slices) };
+        Ok(hidden.filter(&slices)?.map_or(slices, |rest| vec![LogSlice::Bytes(rest)]))
     }
 
     /// Appends a batch if this replica still leads in `epoch`, and waits until it is committed.

@@ -176,6 +176,7 @@ fn missed(image: &MetadataImage, record: MetadataRecord, own: NodeId) -> Option<
         MetadataRecord::GroupConfigs { group, .. } => !image.group_configs.contains_key(group),
         MetadataRecord::CatalogEntry { topic, .. } => !image.topics_by_id.contains_key(topic),
         MetadataRecord::Definition { key, .. } => !image.definitions.contains_key(key),
+        MetadataRecord::Erasure(change) => image.erasures.lacks(change),
         MetadataRecord::MirrorEntry { key, .. } => !image.mirrors.contains_key(key),
         _ => false,
     };

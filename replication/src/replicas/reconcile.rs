@@ -22,6 +22,7 @@ const CREATIONS_PER_TURN: Threshold<usize> = Threshold::new("creations per turn"
 /// A replica that the metadata assigns to this node.
 #[derive(Clone, Copy)]
 struct Assigned<'a> {
+    image: &'a MetadataImage,
     topic: &'a TopicInfo,
     partition: i32,
     replica: ReplicaId,
@@ -88,12 +89,16 @@ impl Replicas {
             image.topics.values().cloned().collect()
         };
 
+        if before.erasures != image.erasures {
+            self.follow_erasures(image);
+        }
+
         // Configure the replicas that exist, and list the others.
         let mut missing = Vec::new();
         let mut reconciled = Reconciled::default();
         for topic in &topics {
             for (partition, replica) in topic.placed_on(node) {
-                let assigned = Assigned { topic, partition, replica };
+                let assigned = Assigned { image, topic, partition, replica };
                 if let Some(existing) = self.partition(topic.id, partition) {
                     existing.follow_undelete(topic);
                     existing.reconfigure(log_config(topic, &defaults));
@@ -145,7 +150,7 @@ impl Replicas {
         defaults: &LogConfig,
         is_retry: bool,
     ) -> Result<Option<Opening>, ReplicationError> {
-        let Assigned { topic, partition, replica } = assigned;
+        let Assigned { image, topic, partition, replica } = assigned;
         let state = assigned.empty_state();
         let name_freed = self.removals.free_directory_name(&state.directory()).await;
 
@@ -163,8 +168,19 @@ impl Replicas {
         let voters = topic.begins(replica).then(|| topic.initial_voters(partition));
         let opening = self.create(&state, log_config(topic, defaults), voters)?;
         opening.partition.follow_undelete(topic);
+        opening.partition.follow_erasure(image, topic);
         self.insert(Arc::clone(&opening.partition));
         Ok(Some(opening))
+    }
+
+    /// Passes the erasures on to the replicas, and wakes the loops that work on them.
+    fn follow_erasures(&self, image: &MetadataImage) {
+        for partition in self.partitions() {
+            if let Some(topic) = image.topics_by_id.get(&partition.topic_id()) {
+                partition.follow_erasure(image, topic);
+            }
+        }
+        self.erasures_changed.send_replace(());
     }
 
     /// Whether creating a replica failed. `Replicas::reconcile` will retry.
@@ -202,6 +218,7 @@ impl Replicas {
         };
 
         existing.follow_undelete(assigned.topic);
+        existing.follow_erasure(assigned.image, assigned.topic);
         self.insert(Arc::clone(&existing));
         Some(existing)
     }

@@ -42,6 +42,8 @@ mod simulated;
 mod slow;
 mod zeroing;
 
+pub(crate) use self::zeroing::Swept;
+
 use std::{
     collections::HashSet,
     fmt,

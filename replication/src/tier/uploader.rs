@@ -14,9 +14,11 @@
 //! `uploads` chooses the offsets of new objects, `packing` reads their batches from the log, and `puts` sends them.
 //!
 //! `repairs` verifies objects and resets the manifest. `lost_records` finds the objects that the log must not replace,
-//! and `patching` saves their intact batches. `removed_records` recovers and erases trimmed records.
+//! and `patching` saves their intact batches. `removed_records` recovers and erases trimmed records, and `erasure`
+//! removes chosen records from any object.
 
 mod early_uploads;
+mod erasure;
 mod lost_records;
 mod packing;
 mod patching;
@@ -36,9 +38,9 @@ use std::{
 use log_store::LeaderEpoch;
 use tokio::{sync::MutexGuard, time::Instant};
 
-pub use self::removed_records::Removed;
 use self::session::ManifestSession;
 pub(super) use self::{early_uploads::UploadProgress, schedule::UploadTriggers};
+pub use self::{erasure::Unserved, removed_records::Removed};
 use super::{
     PartitionStatus, Pending, TierState,
     resources::{OngoingProblem, SharedResources},

@@ -9,6 +9,7 @@ mod copy;
 mod create;
 mod delete;
 mod describe;
+mod erase;
 mod freed;
 mod list;
 mod named;
@@ -53,6 +54,8 @@ pub(crate) enum TopicCommand {
     Copy(copy::CopyArgs),
     /// Delete the oldest records of topics
     Trim(trim::TrimArgs),
+    /// Erase the records with given keys or contents from all files and the bucket; this cannot be undone
+    Erase(erase::EraseArgs),
     /// Delete topics and all their records
     #[command(visible_alias = "rm")]
     Delete(delete::DeleteArgs),
@@ -73,6 +76,7 @@ impl TopicCommand {
             Self::SetReplication(_) => "topic set-replication",
             Self::Copy(_) => "topic copy",
             Self::Trim(_) => "topic trim",
+            Self::Erase(_) => "topic erase",
             Self::Delete(_) => "topic delete",
             Self::Undelete(_) => "topic undelete",
             Self::Offsets(_) => "topic offsets",
@@ -90,6 +94,7 @@ pub(crate) async fn run(context: &Context, command: TopicCommand) -> Result<Exit
         TopicCommand::SetReplication(arguments) => replication::run(context, &arguments).await,
         TopicCommand::Copy(arguments) => copy::run(context, &arguments).await,
         TopicCommand::Trim(arguments) => trim::run(context, &arguments).await,
+        TopicCommand::Erase(arguments) => erase::run(context, &arguments).await,
         TopicCommand::Delete(arguments) => delete::run(context, &arguments).await,
         TopicCommand::Undelete(arguments) => undelete::run(context, &arguments).await,
         TopicCommand::Offsets(arguments) => offsets::run(context, &arguments).await,

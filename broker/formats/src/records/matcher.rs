@@ -8,7 +8,7 @@ mod comparison;
 mod descent;
 mod verdict;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::HashSet};
 
 use serde::de::IgnoredAny;
 
@@ -88,12 +88,20 @@ pub type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 pub struct Matcher {
     ignore_case: IgnoreCase,
     text: Option<String>,
-    key: Option<String>,
+    keys: Option<Keys>,
     headers: Vec<(String, Option<String>)>,
     fields: Vec<Alternatives>,
     anywhere: Option<Anywhere>,
     wants_undecodable: bool,
     is_inverted: bool,
+}
+
+/// Keys of which a record must have one.
+#[derive(Debug)]
+struct Keys {
+    wanted: HashSet<Vec<u8>>,
+    /// Whether they are compared only with the stored bytes, even if those seem to name a schema.
+    are_binary: bool,
 }
 
 /// The readings of one text, of which any may hold.
@@ -117,7 +125,18 @@ impl Matcher {
 
     /// Requires the key to equal `key`.
     pub fn with_key(self, key: &str) -> Self {
-        Self { key: Some(key.to_owned()), ..self }
+        self.with_keys([key.to_owned()])
+    }
+
+    /// Requires the key to equal one of `keys`.
+    pub fn with_keys(self, keys: impl IntoIterator<Item = String>) -> Self {
+        let wanted = keys.into_iter().map(String::into_bytes).collect();
+        Self { keys: Some(Keys { wanted, are_binary: false }), ..self }
+    }
+
+    /// Requires the stored bytes of the key to equal one of `keys`.
+    pub fn with_binary_keys(self, keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
+        Self { keys: Some(Keys { wanted: keys.into_iter().collect(), are_binary: true }), ..self }
     }
 
     /// Requires a header, given as `NAME` or `NAME=VALUE`, besides those that are already required.
@@ -166,7 +185,7 @@ impl Matcher {
 
     pub fn is_empty(&self) -> bool {
         self.text.is_none()
-            && self.key.is_none()
+            && self.keys.is_none()
             && self.headers.is_empty()
             && self.fields.is_empty()
             && self.anywhere.is_none()
@@ -207,7 +226,7 @@ impl Matcher {
         let has_headers =
             self.headers.iter().all(|wanted| has_header(headers.clone(), wanted, self.folds_values()));
         let mut verdict = Verdict::from(has_headers);
-        if let Some(wanted) = &self.key {
+        if let Some(wanted) = &self.keys {
             verdict = verdict.and(|| has_key(key, wanted));
         }
         if self.wants_undecodable {
@@ -273,15 +292,17 @@ fn has_header<'h>(
 }
 
 /// A key that decodes to a string matches with or without its quotes.
-fn has_key<'a>(key: Content<'a>, wanted: &str) -> Verdict<'a> {
+fn has_key<'a>(key: Content<'a>, Keys { wanted, are_binary }: &Keys) -> Verdict<'a> {
     let is_equal = match key {
+        Content::Decoded { stored, .. } if *are_binary => wanted.contains(stored),
         Content::Decoded { stored, json } => {
-            [stored, json].contains(&wanted.as_bytes())
-                || serde_json::from_slice::<String>(json).is_ok_and(|text| text == wanted)
+            wanted.contains(stored)
+                || wanted.contains(json)
+                || serde_json::from_slice::<String>(json).is_ok_and(|text| wanted.contains(text.as_bytes()))
         }
-        _ => key.bytes() == Some(wanted.as_bytes()),
+        _ => key.bytes().is_some_and(|key| wanted.contains(key)),
     };
-    Verdict::from(is_equal).or(|| key.without_finding())
+    if *are_binary { is_equal.into() } else { Verdict::from(is_equal).or(|| key.without_finding()) }
 }
 
 fn is_undecodable(key: Content<'_>, value: Content<'_>) -> bool {

@@ -3,7 +3,8 @@
 //! `checks` validates each record. The partition's `writer` tests its conditions, appends it, and adds it to the `index`
 //! once it is committed. The index has the active segment's keys in memory, and a `file` for each sealed segment.
 //!
-//! A leader loads the index on first use, and unloads it when the leader epoch changes or after it has been idle.
+//! A leader loads the index on first use, and unloads it when the leader epoch changes, when an erasure begins, or
+//! after it has been idle.
 //!
 //! Invariants: every append to the partition goes through its writer. The writer checks a condition only against
 //! committed records, and only while no other append that could affect it is in flight. It appends only in the leader
@@ -73,6 +74,7 @@ impl Keys {
         let epoch = partition.offsets()?.epoch;
         if let Some(indexed) = loaded.get(&id)
             && indexed.epoch == epoch
+            && indexed.follows_erasures()
             && Arc::ptr_eq(&indexed.partition, &partition)
         {
             return Ok(Arc::clone(indexed));

@@ -12,7 +12,7 @@
 
 pub mod api;
 pub(crate) mod calls;
-pub(crate) mod decoding;
+pub mod decoding;
 mod follower;
 mod threads;
 mod turns;

@@ -2,7 +2,7 @@
 
 pub mod api;
 pub mod creation;
-pub(crate) mod ownership;
+pub mod ownership;
 pub mod replicas;
 pub mod reserved;
 

@@ -24,7 +24,7 @@ use std::{
 
 use alluvium_formats::mqtt::{self, Message};
 use alluvium_service_core::{
-    broker::Broker,
+    broker::{Broker, BrokerInternals},
     caller::Caller,
     error::ServiceError,
     lock,
@@ -49,6 +49,8 @@ const SEARCH_STEP: usize = 1024;
 #[derive(Default)]
 struct Index {
     topic: Uuid,
+    /// `Erasures::version_of` the topic, when the index was begun.
+    erasures: (Option<i64>, bool),
     next: i64,
     by_subject: BTreeMap<String, Arc<Entry>>,
     bytes: usize,
@@ -179,16 +181,19 @@ impl Retained {
 
         self.unread_bytes.store(0, Ordering::Relaxed);
         let begun = Instant::now();
-        let topic = Log::Retained.open(broker).await?.id();
+        let log = Log::Retained.open(broker).await?;
+        let topic = log.id();
+        let erasures = broker.node().metadata().erasures.version_of(&log.info);
         let Limits { floor, ceiling } = limits(broker);
 
         let is_partial = lock(&self.index).is_partial;
         let has_room_again = is_partial && borrowing::balance(broker) >= floor.cast_signed();
         let continues_index = !has_room_again
             && last_read.is_some_and(|earlier| earlier.elapsed() < MAX_AGE)
-            && lock(&self.index).topic == topic;
+            && lock(&self.index).topic == topic
+            && lock(&self.index).erasures == erasures;
         // Subscriptions that are being served keep the old index until the new one is complete.
-        let mut rebuilt = (!continues_index).then(|| Index { topic, ..Index::default() });
+        let mut rebuilt = (!continues_index).then(|| Index { topic, erasures, ..Index::default() });
 
         let mut skipped: usize = 0;
         for round in 0.. {
@@ -198,7 +203,7 @@ impl Retained {
                 .await?;
             // The log was truncated, so load it again.
             if chunk.next < from {
-                rebuilt = Some(Index { topic, ..Index::default() });
+                rebuilt = Some(Index { topic, erasures, ..Index::default() });
                 continue;
             }
 

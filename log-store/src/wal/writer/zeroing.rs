@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Bytes wiped per step. A group commit may have to wait for one step.
-const WIPE_CHUNK_BYTES: u64 = 256 << 10;
+pub(super) const WIPE_CHUNK_BYTES: u64 = 256 << 10;
 
 /// One step of wiping a file.
 struct WipeStep {
@@ -114,7 +114,7 @@ impl WalFile {
     }
 
     /// Zeroes a range, preserving the file's magic. Returns `false` if it was already zero.
-    fn write_zeros(&self, chunk: Range<u64>) -> Result<bool, LogStoreError> {
+    pub(super) fn write_zeros(&self, chunk: Range<u64>) -> Result<bool, LogStoreError> {
         let mut pages = sys::pages((chunk.end - chunk.start) as usize);
         let read =
             self.file.read_at(&mut pages, chunk.start).map_err(LogStoreError::io("read", &self.path))?;

@@ -7,12 +7,37 @@ use std::{
 };
 
 use super::{Durable, Flusher};
-use crate::{lock, storage::background::Urgency};
+use crate::{ReplicationError, lock, storage::background::Urgency};
 
 /// Pause after each wiped chunk, to let WAL writes proceed.
 const WIPE_PAUSE: Duration = Duration::from_millis(5);
 
+/// The result of [`Flusher::sweep`].
+pub(crate) enum Swept {
+    /// A checkpoint is needed first.
+    NotCovered,
+    Chunk,
+    All,
+}
+
 impl Flusher {
+    /// Begins to zero all that the WAL has now. Returns the argument for [`Flusher::sweep`]. Blocks.
+    pub(crate) fn begin_sweep(&self) -> u64 {
+        lock(&self.durable).wal.begin_sweep()
+    }
+
+    /// Takes one step. Blocks.
+    pub(crate) fn sweep(&self, round: u64) -> Result<Swept, ReplicationError> {
+        let mut durable = lock(&self.durable);
+        if self.is_ending() {
+            return Err(ReplicationError::Stopping);
+        }
+        if !durable.wal.is_covered(round) {
+            return Ok(Swept::NotCovered);
+        }
+        Ok(if durable.wal.sweep_chunk(round)? { Swept::Chunk } else { Swept::All })
+    }
+
     /// Writes a checkpoint and zeroes the WAL records that precede it. Blocks for seconds.
     pub(crate) fn wipe(self: &Arc<Self>) {
         if !lock(&self.durable).wal.needs_wiping() {

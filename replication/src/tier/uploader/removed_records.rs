@@ -136,6 +136,12 @@ impl PartitionUploader {
 
     async fn copy_removed(&self, directory: Uuid) -> Result<Range<i64>, ReplicationError> {
         let _turn = self.copy_lock.lock().await;
+        // The copy would not be part of the erasure.
+        if self.partition.hidden().is_some() {
+            let reason =
+                format!("records of {:?} are being erased: try again when that has ended", self.partition);
+            return Err(ReplicationError::Bucket(reason));
+        }
         let writer = self.resources.writer(self.epoch)?;
         let archive = self.partition.archive()?;
         let target = Prefix { topic: directory, ..self.partition.prefix() };

@@ -371,7 +371,7 @@ impl PartitionUploader {
 
     /// Whether a hole from this offset on may have been the tombstone of an uploaded record. In this leader's own
     /// epoch, only its own cleaner makes such holes; the others come from a mirror's source.
-    fn may_be_compacted(&self, offset: i64) -> bool {
+    pub(super) fn may_be_compacted(&self, offset: i64) -> bool {
         test_hook! {
             if planted::has(Bug::HolesIgnored) {
                 return false;

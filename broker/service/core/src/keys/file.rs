@@ -1,7 +1,7 @@
 //! The `.keys` file of a sealed segment. Its head stays in memory, and a lookup reads one block.
 //!
 //! ```text
-//! head    8 magic, i64 base offset, i64 end offset, u64 segment size, u64 leader epoch, u32 filter lines, u32 entries
+//! head    8 magic, i64 base offset, i64 end offset, u64 segment size, u64 leader epoch and erasure, u32 filter lines, u32 entries
 //!         Bloom filter: 64 bytes per line
 //!         per block: u128 first hash, i64 first offset, u32 CRC-32 of the block
 //!         u32 CRC-32 of the head
@@ -183,7 +183,9 @@ fn head_bytes(lines: usize, blocks: usize) -> usize {
 
 /// The start of the head, which ties a file to one version of its segment.
 fn identity(segment: &SealedSegment) -> Vec<u8> {
-    let SealedSegment { base_offset, end_offset, size, epoch } = segment;
+    let SealedSegment { base_offset, end_offset, size, epoch, erasure } = segment;
+    // A leader epoch has 31 bits.
+    let epoch = epoch ^ (erasure << 32);
     [*MAGIC, base_offset.to_be_bytes(), end_offset.to_be_bytes(), size.to_be_bytes(), epoch.to_be_bytes()]
         .concat()
 }

@@ -52,6 +52,8 @@ pub struct Indexed {
 pub struct IndexedPartition {
     pub partition: Arc<Partition>,
     pub epoch: LeaderEpoch,
+    /// `Partition::erasures_begun` before anything was read.
+    erasures: u64,
     pub(super) lifecycle: Option<&'static dyn Lifecycle>,
     entries: Mutex<Entries>,
     /// Held while the list of files is brought up to date.
@@ -70,6 +72,7 @@ impl IndexedPartition {
         lifecycle: Option<&'static dyn Lifecycle>,
     ) -> Self {
         Self {
+            erasures: partition.erasures_begun(),
             partition,
             epoch,
             lifecycle,
@@ -85,10 +88,19 @@ impl IndexedPartition {
         term.hash(self.partition.topic_id())
     }
 
-    /// Fails if the leader epoch has changed.
+    /// Whether the index lacks the records that are erased.
+    pub(super) fn follows_erasures(&self) -> bool {
+        self.erasures == self.partition.erasures_begun()
+    }
+
+    /// Fails if the leader epoch has changed, or an erasure has begun.
     pub fn offsets(&self) -> Result<Offsets, ServiceError> {
         let offsets = self.partition.offsets()?;
-        if offsets.epoch == self.epoch { Ok(offsets) } else { Err(ErrorCode::NotLeaderOrFollower.into()) }
+        if offsets.epoch == self.epoch && self.follows_erasures() {
+            Ok(offsets)
+        } else {
+            Err(ErrorCode::NotLeaderOrFollower.into())
+        }
     }
 
     pub async fn confirm_leadership(&self) -> Result<(), ServiceError> {

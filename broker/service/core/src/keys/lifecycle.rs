@@ -1,7 +1,7 @@
 //! For topics whose keys go through states. The index stores a state with each entry, and a feature gives it a meaning.
 //!
 //! Jobs are such a feature. A client's record starts a key in `INITIAL`. An *event* is a record that the broker appends
-//! to change the key's state. A *gap* is an empty batch that stands for records that were lost.
+//! to change the key's state. A *gap* is an empty batch, which follows an erasure or stands for lost records.
 
 use std::{ops::ControlFlow, sync::Arc};
 

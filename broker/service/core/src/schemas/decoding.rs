@@ -31,7 +31,7 @@ const RESPONSE_TIME: Duration = Duration::from_secs(2);
 /// which the time was up. `kept` holds the reader's schemas from one batch to the next.
 ///
 /// Fails, so that the read is retried, if the registry is needed but unavailable.
-pub(crate) async fn fold<S: Send + 'static>(
+pub async fn fold<S: Send + 'static>(
     caller: &Caller,
     kept: &mut Decoder,
     (batch, offsets, time): (&RecordBatch, Range<i64>, Duration),
@@ -111,7 +111,7 @@ async fn look_up(
 }
 
 /// Whether the topic has a subject for its values, as far as this node knows.
-pub(crate) fn has_schema(caller: &Caller, topic: &str) -> bool {
+pub fn has_schema(caller: &Caller, topic: &str) -> bool {
     let subject = Part::Value.subject_of(topic);
     let registry = Registry::known(caller);
     registry.versions(&subject, /* with_deleted */ true).is_ok()
@@ -119,11 +119,7 @@ pub(crate) fn has_schema(caller: &Caller, topic: &str) -> bool {
 
 /// Fails if no version of the subject for a topic's values has a field that `matcher` compares, or if it compares a
 /// numeric field with text. Without such a subject, any field may exist.
-pub(crate) async fn require_fields(
-    caller: &Caller,
-    topic: &str,
-    matcher: &Matcher,
-) -> Result<(), ServiceError> {
+pub async fn require_fields(caller: &Caller, topic: &str, matcher: &Matcher) -> Result<(), ServiceError> {
     let subject = Part::Value.subject_of(topic);
     if objection(&Registry::known(caller), &subject, matcher).await?.is_none() {
         return Ok(());

@@ -7,7 +7,7 @@ use crate::{broker::Broker, error::ServiceError, partitions::Topic};
 
 pub(crate) const OWNED: &str = "the topic belongs to the schema registry (schema.registry.owner)";
 
-pub(crate) fn registry_topic(broker: &Broker) -> &str {
+pub fn registry_topic(broker: &Broker) -> &str {
     &broker.config_at_start().values["kafkastore.topic"].0
 }
 

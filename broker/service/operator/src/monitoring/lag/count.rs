@@ -369,7 +369,10 @@ fn max_markers(broker: &Broker, partition: &Partition) -> i64 {
 
 /// Whether the partition's settings or producers may cause many offsets that hold no record for a consumer.
 fn may_be_sparse(partition: &Partition) -> bool {
-    if partition.is_compacted() || partition.producer_count() > MAX_SEARCHED_PRODUCERS {
+    if partition.is_compacted()
+        || partition.was_erased()
+        || partition.producer_count() > MAX_SEARCHED_PRODUCERS
+    {
         return true;
     }
     let producers = partition.producers();
