@@ -8,6 +8,7 @@ pub mod failure;
 pub mod group_member;
 mod groups;
 mod offsets;
+pub mod partitioner;
 pub mod position;
 pub mod producer;
 pub mod sasl;
@@ -28,6 +29,7 @@ use alluvium_protocol::{
 use alluvium_security::tls::ClientTls;
 use tokio::time::Instant;
 
+pub use self::topics::Access;
 use crate::{
     connection::{Connection, ConnectionError, is_retriable, kafka_failure},
     failure::{Exit, Failure},

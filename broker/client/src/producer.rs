@@ -2,7 +2,7 @@
 //! duplicates.
 //!
 //! ```text
-//! send -> partition (keyed: murmur2, as in Java; unkeyed: sticky) -> Accumulator -> PartitionSender -> leader
+//! send -> partition (keyed: by a hash; unkeyed: sticky) -> Accumulator -> PartitionSender -> leader
 //! ```
 
 mod accumulator;
@@ -10,7 +10,7 @@ mod sender;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use alluvium_formats::records::{json::ProducedRecord, partition_of_key};
+use alluvium_formats::records::json::ProducedRecord;
 use alluvium_protocol::ErrorCode;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use log_store::batch::{RecordBatch, compression::Codec};
@@ -20,7 +20,10 @@ use self::{
     accumulator::{Accumulator, NewRecord, OpenBatch, Sequenced},
     sender::PartitionSender,
 };
-use crate::{Client, TopicPartition, connection::kafka_failure, failure::Failure, transaction::Transaction};
+use crate::{
+    Client, TopicPartition, connection::kafka_failure, failure::Failure, partitioner::Partitioner,
+    transaction::Transaction,
+};
 
 #[derive(Clone, Debug)]
 pub struct ProducerOptions {
@@ -89,6 +92,7 @@ const STICKY_BYTES: usize = 16 << 10;
 
 /// A producer for one topic.
 pub struct Producer {
+    pub partitioner: Partitioner,
     client: Arc<Client>,
     topic: Arc<str>,
     options: ProducerOptions,
@@ -115,6 +119,7 @@ impl Producer {
         let first =
             usize::try_from(uuid::Uuid::new_v4().as_u64_pair().1 >> 1).unwrap_or(0) % partitions.len().max(1);
         let producer = Self {
+            partitioner: Partitioner::default(),
             client,
             topic,
             options,
@@ -183,8 +188,15 @@ impl Producer {
     /// Whether the record names a partition that exists, but is not the one for its key.
     pub fn splits_key(&self, record: &ProducedRecord) -> bool {
         let (Some(partition), Some(key)) = (record.partition, &record.key) else { return false };
-        let by_key = self.partitions.get(partition_of_key(key, self.partitions.len()));
-        by_key != Some(&partition) && self.partitions.contains(&partition)
+        self.partition_of(key) != partition && self.partitions.contains(&partition)
+    }
+
+    pub fn partition_count(&self) -> i32 {
+        i32::try_from(self.partitions.len()).unwrap_or(i32::MAX)
+    }
+
+    pub fn partition_of(&self, key: &[u8]) -> i32 {
+        self.partitioner.partition_of(key, self.partition_count())
     }
 
     fn partition_for(&mut self, record: &ProducedRecord, bytes: usize) -> Result<i32, Failure> {
@@ -202,7 +214,7 @@ impl Producer {
             return Err(Failure::kafka(ErrorCode::UnknownTopicOrPartition.number(), item, message));
         }
         let index = match &record.key {
-            Some(key) => partition_of_key(key, count),
+            Some(key) => return Ok(self.partition_of(key)),
             None => {
                 let (index, sent) = self.sticky;
                 self.sticky = if sent + bytes >= STICKY_BYTES {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use alluvium_protocol::{
-    Str,
+    ErrorCode, Str,
     messages::{
         create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic, CreatePartitionsTopicResult},
         create_topics::{CreatableTopic, CreatableTopicResult, CreateTopicsRequest},
@@ -15,6 +15,7 @@ use alluvium_protocol::{
             AlterConfigsResource, AlterConfigsResourceResponse, AlterableConfig,
             IncrementalAlterConfigsRequest,
         },
+        metadata::{MetadataRequest, MetadataRequestTopic, MetadataTopic, OPERATIONS_NOT_ASKED},
     },
 };
 use log_store::config::LogConfig;
@@ -68,7 +69,37 @@ impl DiskUsage {
     }
 }
 
+/// An operation on a topic, as its bit in `topic_authorized_operations`.
+#[derive(Clone, Copy)]
+pub enum Access {
+    Read = 1 << 3,
+    Write = 1 << 4,
+    DescribeConfigs = 1 << 10,
+}
+
+impl Access {
+    /// False only if the result of `Client::metadata_with_access` shows that the operation is denied.
+    pub fn is_granted(self, topic: &MetadataTopic) -> bool {
+        if topic.error_code != 0 {
+            return topic.error_code != ErrorCode::TopicAuthorizationFailed.number();
+        }
+        let operations = topic.topic_authorized_operations;
+        operations == OPERATIONS_NOT_ASKED || operations & self as i32 != 0
+    }
+}
+
 impl Client {
+    /// A topic's metadata, with what the user may do to it.
+    pub async fn metadata_with_access(&self, name: &str) -> Result<MetadataTopic, Failure> {
+        let request = MetadataRequest {
+            topics: Some(vec![MetadataRequestTopic { name: Some(Str::from(name)), ..Default::default() }]),
+            allow_auto_topic_creation: false,
+            include_topic_authorized_operations: true,
+            ..Default::default()
+        };
+        Ok(self.request(&request).await?.topics.pop().unwrap_or_default())
+    }
+
     /// Sends CreateTopics. Returns one result per topic.
     pub async fn create_topics(
         &self,

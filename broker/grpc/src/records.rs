@@ -43,7 +43,7 @@ impl From<Record> for ProducedRecord {
             key: record.key,
             value: record.value,
             headers: record.headers.into_iter().map(Header::into_pair).collect(),
-            remark: None,
+            ..Self::default()
         }
     }
 }

@@ -156,6 +156,23 @@ pub struct Framed<'a> {
     pub(crate) payload: &'a [u8],
 }
 
+/// Makes a part name another schema. A prefix has room only for an ID; a header with a GUID gets `guid` if there is one.
+pub fn rename_schema(record: &mut ProducedRecord, part: Part, id: i32, guid: Option<Uuid>) {
+    let header = record.headers.iter_mut().rfind(|(name, _)| name == part.header());
+    let place = match (header, part) {
+        (Some((_, value @ Some(_))), _) => value,
+        (_, Part::Key) => &mut record.key,
+        (_, Part::Value) => &mut record.value,
+    };
+    let Some((old, rest)) = place.as_deref().and_then(split_schema_key) else { return };
+    let new = match (old, guid) {
+        (SchemaKey::Id(old), _) if old == id => return,
+        (SchemaKey::Guid(_), Some(guid)) => [&[MAGIC_GUID][..], guid.as_bytes(), rest].concat(),
+        _ => [&[MAGIC_ID][..], &id.to_be_bytes(), rest].concat(),
+    };
+    *place = Some(new.into());
+}
+
 /// The magic byte and the ID, which precede a payload.
 pub(crate) fn prefix(id: i32) -> Vec<u8> {
     [&[MAGIC_ID][..], &id.to_be_bytes()].concat()

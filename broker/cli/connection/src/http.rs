@@ -16,12 +16,15 @@ use alluvium_cli_terminal::notice::warn;
 use alluvium_client::{
     connection::{Connection, ConnectionError},
     failure::{Exit, Failure},
+    sasl::Credentials,
 };
-use alluvium_security::tls;
+use alluvium_security::{sasl::Mechanism, tls};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use clap::Args;
 use hyper::Uri;
+use metadata::access::Secret;
+use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
@@ -126,6 +129,31 @@ impl Api {
 
         direct::check_urls(settings, &arguments.url)?;
         Self::new(settings, arguments.url.clone(), None)
+    }
+
+    /// A schema registry of any vendor. It gets only the credentials in its URL.
+    pub fn of_registry(context: &Context, url: &Uri) -> Result<Self, Failure> {
+        let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
+            return Err(Failure::usage("URL", "a registry needs a URL such as http://registry:8081"));
+        };
+        let (pair, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
+        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let credentials = pair.split_once(':').map(|(user, password)| Credentials {
+            mechanism: Mechanism::Plain,
+            user: decoded(user),
+            secret: Secret(decoded(password).into()),
+            tokens: None,
+        });
+
+        let tls = (scheme == "https").then(tls::ClientTls::default);
+        let settings =
+            Settings { tls, credentials, timeout_ms: context.settings.timeout_ms, ..Settings::default() };
+        let bare = format!("{scheme}://{host}{}", url.path()).parse();
+        Self::new(
+            &settings,
+            vec![bare.map_err(|error| Failure::usage("URL", format!("{host}: {error}")))?],
+            None,
+        )
     }
 
     /// Uses only the Kafka port. Returns `None` for Kafka, which does not serve the API.

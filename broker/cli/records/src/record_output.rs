@@ -104,8 +104,19 @@ pub enum Sink<'a> {
 }
 
 impl Sink<'_> {
-    /// Buffers a record. `notes` say how `--decode` decoded it.
-    pub fn record(&mut self, record: &ConsumedRecord, notes: &Notes) -> Result<(), CommandError> {
+    /// Whether it prints records as they are stored, for `produce --jsonl` to read.
+    pub fn is_export(&self) -> bool {
+        matches!(self, Sink::Jsonl(JsonStyle::Plain, _))
+    }
+
+    /// Buffers a record. `notes` say how `--decode` decoded it. An export also has the `guids` of the schemas of its key
+    /// and value.
+    pub fn record(
+        &mut self,
+        record: &ConsumedRecord,
+        notes: &Notes,
+        guids: [Option<impl ToString>; 2],
+    ) -> Result<(), CommandError> {
         match self {
             Sink::Rows(rows, is_hex) => {
                 let mut row = annotated_json(record, notes);
@@ -126,7 +137,13 @@ impl Sink<'_> {
                 let written = if *style == JsonStyle::Typed {
                     serde_json::to_writer(&mut *out, &TypedLine::new(record, notes))
                 } else {
-                    serde_json::to_writer(&mut *out, &annotated_json(record, notes))
+                    let mut line = annotated_json(record, notes);
+                    for (field, guid) in ["key_schema_guid", "value_schema_guid"].into_iter().zip(guids) {
+                        if let Some(guid) = guid {
+                            line[field] = guid.to_string().into();
+                        }
+                    }
+                    serde_json::to_writer(&mut *out, &line)
                 };
                 written.map_err(io::Error::from)?;
                 out.push(b'\n');

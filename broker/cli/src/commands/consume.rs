@@ -46,6 +46,7 @@ use clap::Args;
 use tokio::time::Instant;
 
 use self::group::Membership;
+use crate::commands::schema::ids::{ExportedGuids, Location};
 use crate::commands::{
     schema::codecs::{Decoding, headers_of},
     topic::{
@@ -156,6 +157,7 @@ pub(crate) async fn run(context: &Context, mut arguments: ConsumeArgs) -> Result
             && !arguments.print.hex
             && (sink.is_table() || context.terminal.stdout_is_terminal),
         may_note_transactions: arguments.isolation == "read_uncommitted",
+        guids: ExportedGuids::new(Location::new(context, &arguments.urls), sink.is_export()),
         sink,
         decoding,
         prints_decoded: arguments.print.decode,
@@ -332,6 +334,7 @@ fn note_deleted_records(offset: i64, watermarks: &Watermarks) {
 /// The output sink, limits and progress of a `consume` run.
 struct ConsumeState<'a> {
     sink: Sink<'a>,
+    guids: ExportedGuids<'a>,
     /// Whether a table collects the rows of several fetches, to align them. That delays the output, so it is only for a
     /// read that ends soon and commits nothing.
     holds_rows: bool,
@@ -371,6 +374,7 @@ const SCAN_NOTICE_DELAY: Duration = Duration::from_secs(5);
 impl ConsumeState<'_> {
     /// Fetches the schemas that `print` needs for these records.
     async fn prepare(&mut self, records: &[ConsumedRecord]) -> Result<(), Failure> {
+        self.guids.prepare(records).await;
         match &mut self.decoding {
             Some(decoding) => decoding.prepare(records).await,
             None => Ok(()),
@@ -391,9 +395,9 @@ impl ConsumeState<'_> {
         match &mut self.decoding {
             Some(decoding) if self.prints_decoded => {
                 let (decoded, notes) = decoding.decode(record);
-                self.sink.record(&decoded, &notes)
+                self.sink.record(&decoded, &notes, self.guids.of(record))
             }
-            _ => self.sink.record(record, &Notes::default()),
+            _ => self.sink.record(record, &Notes::default(), self.guids.of(record)),
         }
     }
 

@@ -90,16 +90,7 @@ pub(crate) async fn login(
     logins::put(&process_env, &name, login)?;
 
     // Connect with the profile alone, so that the report shows this login, and not a user from the environment.
-    let flags = GlobalArgs { profile: Some(name), timeout: flags.timeout.clone(), ..GlobalArgs::default() };
-    let other_variables = |name: &str| if name.starts_with("ALLUVIUM_") { None } else { process_env(name) };
-    let settings = Settings::gather(&flags, &other_variables, &[])?;
-    let signed_in = Context {
-        settings,
-        terminal: context.terminal,
-        clock: context.clock.clone(),
-        program: context.program,
-    };
-    describe(&signed_in, "login", &UrlArgs::default()).await
+    describe(&context.with_profile(&name)?, "login", &UrlArgs::default()).await
 }
 
 pub(crate) async fn logout(context: &Context, flags: &GlobalArgs) -> Result<Exit, CommandError> {

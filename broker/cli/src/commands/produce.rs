@@ -3,7 +3,9 @@
 mod checker;
 mod dry_run;
 mod input;
+mod placement;
 mod remarks;
+mod schema_ids;
 mod stats;
 mod stream;
 
@@ -29,6 +31,7 @@ use alluvium_cli_terminal::{
 use alluvium_client::{
     Client,
     failure::{Exit, Failure},
+    partitioner::Partitioner,
     producer::{Delivery, Producer, ProducerOptions, acks_parser, codec_parser},
     transaction::Transaction,
 };
@@ -47,6 +50,7 @@ use self::{
     checker::Checker,
     dry_run::DryRun,
     input::{Input, Reader},
+    placement::Placement,
     stream::produce_stream,
 };
 use crate::commands::schema::codecs::{EncodeArgs, with_stack};
@@ -82,6 +86,12 @@ pub(crate) struct ProduceArgs {
     /// Ignore the partitions that the input names, and partition by key
     #[arg(long, conflicts_with = "partition")]
     ignore_partitions: bool,
+    /// The hash that maps keys to partitions [default: that of the topic's newest records, or else murmur2]
+    #[arg(long, value_name = "HASH", conflicts_with = "partition")]
+    partitioner: Option<Partitioner>,
+    /// Store schema IDs as they are in the input, whatever they mean in this cluster
+    #[arg(long)]
+    keep_schema_ids: bool,
     /// Compression codec
     #[arg(short = 'z', long, default_value = "none", value_name = "CODEC", value_parser = codec_parser())]
     compression: Codec,
@@ -112,7 +122,7 @@ pub(crate) struct ProduceArgs {
     #[arg(long, default_value = "all", value_name = "ACKS", value_parser = acks_parser(),
           allow_negative_numbers = true)]
     acks: i16,
-    /// Write a tombstone: a null value for the key
+    /// Write a tombstone: a null value for the key, in each partition of a compacted topic that has it
     #[arg(long, requires = "key", conflicts_with_all = ["values", "format", "jsonl", "file"])]
     tombstone: bool,
     /// Write all records in one transaction: read_committed consumers see all of them, or none
@@ -199,10 +209,11 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
         Input::start(text, reader, arguments.from_line, arguments.dry_run, apply_flags)
     });
 
+    let placement = Placement::new(&arguments, Arc::clone(&client));
     if arguments.dry_run {
         let check_all = async {
             let checker = Checker::connect(context, client, &arguments.topic, transaction).await?;
-            let dry_run = DryRun::new(context, &arguments, producer, checker);
+            let dry_run = DryRun::new(context, &arguments, producer, placement, checker);
             match input {
                 None => dry_run.of_values(given).await,
                 Some(input) => dry_run.of_input(input).await,
@@ -214,9 +225,9 @@ pub(crate) async fn run(context: &Context, arguments: ProduceArgs) -> Result<Exi
     let produced = match input {
         None => {
             let records = given.into_iter().flatten().collect();
-            produce_values(context, &arguments, producer, deliveries, records).await
+            produce_values(context, &arguments, producer, placement, deliveries, records).await
         }
-        Some(input) => produce_stream(context, &arguments, producer, deliveries, input).await,
+        Some(input) => produce_stream(context, &arguments, producer, placement, deliveries, input).await,
     };
 
     if let Some(transaction) = transaction {
@@ -340,6 +351,7 @@ async fn produce_values(
     context: &Context,
     arguments: &ProduceArgs,
     mut producer: Producer,
+    mut placement: Placement<'_>,
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
     records: Vec<ProducedRecord>,
 ) -> Result<Exit, CommandError> {
@@ -354,6 +366,20 @@ async fn produce_values(
     );
 
     let mut interrupt = std::pin::pin!(interrupted());
+    let place_all = async {
+        let mut placed = Vec::new();
+        for record in records {
+            placement.prepare(&record, &mut producer).await?;
+            let further = placement.further_tombstones(&record, &producer).await?;
+            placed.push(record);
+            placed.extend(further);
+        }
+        Ok::<_, Failure>(placed)
+    };
+    let records = tokio::select! {
+        placed = place_all => placed?,
+        () = &mut interrupt => return Ok(Exit::Interrupted),
+    };
     let began = Instant::now();
     // Send one record at a time, so that the reported latency excludes client-side queueing.
     for (number, record) in (0_u64..).zip(records) {

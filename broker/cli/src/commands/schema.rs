@@ -2,8 +2,9 @@
 
 pub(crate) mod codecs;
 mod file;
+pub(crate) mod ids;
 mod import;
-mod registry;
+pub(crate) mod registry;
 mod settings;
 mod source_registry;
 

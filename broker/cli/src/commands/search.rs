@@ -30,6 +30,7 @@ use alluvium_formats::offset_spec::OffsetSpec;
 use clap::Args;
 
 use self::pages::{Found, Pages};
+use crate::commands::schema::ids::{ExportedGuids, Location};
 use crate::commands::{
     consume::{select_partitions, select_topics},
     topic::position::{Watermarks, check_reached},
@@ -93,10 +94,12 @@ pub(crate) async fn run(context: &Context, mut arguments: SearchArgs) -> Result<
     };
 
     let topic_width = topics.iter().map(|pages| pages.topic.len()).max().unwrap_or(0);
+    let sink = arguments.print.open("search", format, topic_width, &context.terminal)?;
     let mut search = Search {
         arguments: &arguments,
         topics,
-        sink: arguments.print.open("search", format, topic_width, &context.terminal)?,
+        guids: ExportedGuids::new(Location::new(context, &arguments.urls), sink.is_export()),
+        sink,
         progress: Progress::start(PROGRESS),
         printed: 0,
         has_noted_transaction: false,
@@ -138,6 +141,7 @@ struct Search<'a> {
     arguments: &'a SearchArgs,
     topics: Vec<Pages>,
     sink: Sink<'a>,
+    guids: ExportedGuids<'a>,
     progress: Progress,
     printed: u64,
     has_noted_transaction: bool,
@@ -243,7 +247,9 @@ impl Search<'_> {
         let is_large = preview.is_truncated;
         let Some(found) = self.topics[at].complete(preview).await? else { return Ok(()) };
         self.remark_on(&found);
-        self.progress.hidden(|| self.sink.record(&found.record, &found.notes))?;
+        self.guids.prepare(std::slice::from_ref(&found.record)).await;
+        self.progress
+            .hidden(|| self.sink.record(&found.record, &found.notes, self.guids.of(&found.record)))?;
         self.printed += 1;
 
         if is_large {

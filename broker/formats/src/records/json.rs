@@ -55,6 +55,19 @@ pub struct ProducedRecord {
     pub headers: Vec<(Bytes, Option<Bytes>)>,
     /// A warning for the user if part of the input was ambiguous.
     pub remark: Option<&'static str>,
+    /// What an export says about the schemas of the key and of the value, in this order.
+    pub exported: Option<Box<[Exported; 2]>>,
+}
+
+/// How `consume --jsonl` has written a key or a value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Exported {
+    #[default]
+    Plain,
+    /// As JSON, by `--decode`.
+    Decoded,
+    /// As it is stored. Its schema ID meant the schema with this GUID, which is the same in each registry.
+    Encoded(uuid::Uuid),
 }
 
 /// The record as a JSON object.
@@ -358,10 +371,9 @@ fn unexpected_byte(number: u64, found: u8, wanted: &str) -> InputError {
 }
 
 /// `FIELDS` lists the known fields of a JSON record. `IGNORED_FIELDS` are accepted but unused, and include the extra
-/// fields printed by `kcat -J`, `alluvium dump segment` and `alluvium consume --decode`.
+/// fields printed by `kcat -J` and `alluvium dump segment`.
 const FIELDS: [&str; 7] = ["value", "key", "headers", "timestamp", "partition", "topic", "offset"];
-const IGNORED_FIELDS: [&str; 8] =
-    ["topic", "offset", "tstype", "broker", "file", "key_schema_id", "value_schema_id", "uncommitted"];
+const IGNORED_FIELDS: [&str; 6] = ["topic", "offset", "tstype", "broker", "file", "uncommitted"];
 
 /// Parses one record.
 ///
@@ -444,6 +456,17 @@ fn record_of(Fields(fields): Fields<'_>) -> Result<ProducedRecord, RecordError> 
                 record.headers = parse_headers(json).ok_or_else(|| {
                     type_error("[[\"name\", \"value\"], ..] with text, numbers, booleans or null as values")
                 })?;
+            }
+            "key_schema_id" | "value_schema_id" | "key_schema_guid" | "value_schema_guid" => {
+                let exported = if json.get() == "null" {
+                    continue;
+                } else if field.ends_with("_guid") {
+                    let guid = json.get().trim_matches('"').parse().map_err(|_| type_error("a GUID"))?;
+                    Exported::Encoded(guid)
+                } else {
+                    Exported::Decoded
+                };
+                record.exported.get_or_insert_default()[usize::from(field.starts_with("value"))] = exported;
             }
             field if IGNORED_FIELDS.contains(&field) => {}
             field => {

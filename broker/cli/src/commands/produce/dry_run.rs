@@ -16,13 +16,16 @@ use alluvium_client::{
 };
 use alluvium_formats::{records::json::ProducedRecord, text_input::InputError};
 use bytes::Bytes;
+use log_store::RecordBatch;
 use serde_json::json;
 
 use super::{
     ProduceArgs,
     checker::Checker,
     input::{Input, Parsed},
+    placement::Placement,
     remarks::Remarks,
+    schema_ids::SchemaCheck,
 };
 
 const BATCHES_PER_REQUEST: usize = 1000;
@@ -37,6 +40,8 @@ pub(super) struct DryRun<'a> {
     arguments: &'a ProduceArgs,
     /// Partitions and encodes the records.
     producer: Producer,
+    placement: Placement<'a>,
+    schemas: SchemaCheck<'a>,
     checker: Checker<'a>,
     report: Report,
     records: usize,
@@ -55,10 +60,12 @@ impl<'a> DryRun<'a> {
         context: &'a Context,
         arguments: &'a ProduceArgs,
         producer: Producer,
+        placement: Placement<'a>,
         checker: Checker<'a>,
     ) -> Self {
         let report = Report::new("produce", &COLUMNS);
-        Self { context, arguments, producer, checker, report, records: 0, invalid: 0 }
+        let schemas = SchemaCheck::new(context, arguments);
+        Self { context, arguments, producer, placement, schemas, checker, report, records: 0, invalid: 0 }
     }
 
     /// Checks the values that were given as arguments.
@@ -83,6 +90,7 @@ impl<'a> DryRun<'a> {
             }
 
             for (number, record) in chunk.iter().flatten() {
+                self.placement.prepare(record, &mut self.producer).await?;
                 remarks.print(*number, record, &self.producer);
             }
             self.check(chunk, |number| input.position(number)).await?;
@@ -99,7 +107,11 @@ impl<'a> DryRun<'a> {
         let mut by_partition: BTreeMap<i32, Batches> = BTreeMap::new();
         for parsed in chunk {
             self.records += 1;
-            match parsed.map(|(line, record)| (line, self.producer.rehearse(record))) {
+            let rehearsed = match parsed {
+                Ok((line, record)) => Ok((line, self.rehearse(record).await?)),
+                Err(invalid) => Err(invalid),
+            };
+            match rehearsed {
                 Ok((line, Ok((partition, batch)))) => {
                     let batches = by_partition.entry(partition).or_default();
                     batches.lines.push(line);
@@ -125,6 +137,21 @@ impl<'a> DryRun<'a> {
             self.name_invalid(position(line), cause);
         }
         Ok(())
+    }
+
+    /// The record's partition and batch, or why it is invalid. The outer error ends the run.
+    async fn rehearse(
+        &mut self,
+        mut record: ProducedRecord,
+    ) -> Result<Result<(i32, RecordBatch), Failure>, Failure> {
+        if self.schemas.concerns(&record) {
+            match self.schemas.apply(&mut record).await {
+                Err(failure) if failure.exit() == Exit::Usage => return Ok(Err(failure)),
+                checked => checked?,
+            }
+        }
+        self.placement.prepare(&record, &mut self.producer).await?;
+        Ok(self.producer.rehearse(record))
     }
 
     /// Whatever the cause, the exit code is that of malformed input.

@@ -10,7 +10,7 @@ use super::{
     input::{Input, input_format_warning},
 };
 
-const SPLITS_KEY: &str = "the record names another partition than Kafka's default partitioner chooses for its key, so later \
+const SPLITS_KEY: &str = "the record names another partition than the partitioner chooses for its key, so later \
     records with this key may go elsewhere; --ignore-partitions partitions by key";
 
 pub(super) struct Remarks<'a> {

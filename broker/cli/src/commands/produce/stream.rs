@@ -13,6 +13,7 @@ use alluvium_client::{
     failure::{Exit, Failure},
     producer::{Delivery, Producer},
 };
+use alluvium_formats::records::json::ProducedRecord;
 use bytes::Bytes;
 use tokio::{sync::mpsc, time::Instant};
 
@@ -20,7 +21,9 @@ use super::{
     ProduceArgs,
     input::{Input, Parsed},
     pace,
+    placement::Placement,
     remarks::Remarks,
+    schema_ids::SchemaCheck,
     stats::DeliveryStats,
 };
 
@@ -29,6 +32,7 @@ pub(super) async fn produce_stream(
     context: &Context,
     arguments: &ProduceArgs,
     producer: Producer,
+    placement: Placement<'_>,
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
     input: Input,
 ) -> Result<Exit, CommandError> {
@@ -55,6 +59,8 @@ pub(super) async fn produce_stream(
         unsent: VecDeque::new(),
         stats: DeliveryStats::default(),
         remarks: Remarks::new(arguments, &input),
+        placement,
+        schemas: SchemaCheck::new(context, arguments),
         last_sent: 0,
     };
     // Setting this to `None` stops sending; the loop still waits for in-flight records.
@@ -142,6 +148,8 @@ struct Stream<'a> {
     unsent: VecDeque<Parsed>,
     stats: DeliveryStats,
     remarks: Remarks<'a>,
+    placement: Placement<'a>,
+    schemas: SchemaCheck<'a>,
     /// The line of the last record that was sent.
     last_sent: u64,
 }
@@ -164,23 +172,42 @@ impl Stream<'_> {
         let count = if self.arguments.rate.is_some() { 1 } else { RECORDS_PER_TURN };
         for _ in 0..count {
             let Some(parsed) = self.unsent.pop_front() else { break };
-            let (number, record) = parsed.map_err(|invalid| {
+            let (number, mut record) = parsed.map_err(|invalid| {
                 let hint = invalid.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
                 let failure = Failure::usage(&self.input.name, invalid.reason + &hint);
                 self.input.stopped_at(invalid.number, invalid.last, failure)
             })?;
+            let stopped = |failure| self.input.stopped_at(number, false, failure);
+            if self.schemas.concerns(&record) {
+                self.schemas.apply(&mut record).await.map_err(stopped)?;
+            }
+            self.placement.prepare(&record, producer).await.map_err(stopped)?;
             self.remarks.print(number, &record, producer);
 
-            let bytes =
-                record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len);
-            pace(self.began, self.stats.sent, self.arguments.rate).await;
-            producer.send(record, self.stats.sent).await.map_err(|failure| self.not_sent(number, failure))?;
-            self.stats.note_sent(number, bytes);
+            if record.value.is_none() {
+                for further in self.placement.further_tombstones(&record, producer).await.map_err(stopped)? {
+                    self.send_one(number, further, producer).await?;
+                }
+            }
+            self.send_one(number, record, producer).await?;
             self.last_sent = number;
         }
 
         // The batches leave now, while they are in the processor's cache, and not only once the producer's buffer is full.
         tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    async fn send_one(
+        &mut self,
+        number: u64,
+        record: ProducedRecord,
+        producer: &mut Producer,
+    ) -> Result<(), Failure> {
+        let bytes = record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len);
+        pace(self.began, self.stats.sent, self.arguments.rate).await;
+        producer.send(record, self.stats.sent).await.map_err(|failure| self.not_sent(number, failure))?;
+        self.stats.note_sent(number, bytes);
         Ok(())
     }
 

@@ -17,14 +17,15 @@ use alluvium_formats::records::{
     matcher::{Header, Matcher},
 };
 use alluvium_schemas::{
-    Decoder, Encoder, Encoders, JsonStyle, Notes, Schema, Source,
+    Decoder, Encoder, Encoders, Format, JsonStyle, Notes, Reference, Schema, Source,
     filtering::Judgement,
     limits::{REFERENCES as MAX_REFERENCES, STACK_BYTES},
-    registry::{Code, SchemaValue},
+    registry::Code,
     wire::{Part, SchemaKey},
 };
 use clap::Args;
 use hyper::Method;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::registry::{get, has_code, versions_path};
@@ -47,7 +48,7 @@ pub(crate) struct EncodeArgs {
     #[arg(long, value_name = "NAME", requires = "key_schema")]
     key_message: Option<String>,
     #[command(flatten)]
-    urls: UrlArgs,
+    pub(crate) urls: UrlArgs,
 }
 
 /// The flags that select the schema of the keys, or of the values.
@@ -59,6 +60,13 @@ struct Choice<'a> {
 }
 
 impl EncodeArgs {
+    pub(crate) fn encodes(&self, part: Part) -> bool {
+        match part {
+            Part::Key => self.key_schema.is_some(),
+            Part::Value => self.schema.is_some(),
+        }
+    }
+
     pub(crate) async fn encoders(&self, context: &Context, topic: &str) -> Result<Encoders, Failure> {
         if self.schema.is_none() && self.key_schema.is_none() {
             return Ok(Encoders::default());
@@ -98,7 +106,11 @@ impl Choice<'_> {
             }
         };
 
-        let parsed = parse(api, api.call(&subject, get(path)).await?).await?;
+        let mut described = api.call(&subject, get(path)).await?;
+        if let Some(Ok(id)) = self.schema.map(str::parse) {
+            described = with_id(described, SchemaKey::Id(id));
+        }
+        let parsed = parse(api, described).await?;
         let encoder =
             parsed.and_then(|(id, schema)| Encoder::new(id, schema, self.message, JsonStyle::Plain));
         encoder.map(Some).map_err(|reason| Failure::usage(flag, reason))
@@ -120,12 +132,11 @@ impl Decoding {
         urls: &UrlArgs,
         style: JsonStyle,
     ) -> Result<Self, Failure> {
-        Ok(Self {
-            api: Api::connect(context, urls).await?,
-            decoder: Decoder::new(style),
-            topics_with_schema: BTreeSet::new(),
-            warnings: 0,
-        })
+        Ok(Self::new(Api::connect(context, urls).await?, style))
+    }
+
+    pub(crate) fn new(api: Api, style: JsonStyle) -> Self {
+        Self { api, decoder: Decoder::new(style), topics_with_schema: BTreeSet::new(), warnings: 0 }
     }
 
     /// Fails if the topic's schemas lack a field that one of the `comparisons` names. The broker decides that, in a
@@ -184,7 +195,7 @@ impl Decoding {
                 SchemaKey::Guid(guid) => format!("schemas/guids/{guid}"),
             };
             let found = match self.api.send(&get(path)).await? {
-                (200, body) => parse(&self.api, body).await?,
+                (200, body) => parse(&self.api, with_id(body, key)).await?,
                 (404, body) if has_code(&body, Code::SCHEMA_NOT_FOUND) => {
                     Err(format!("{key} is not registered, or not visible to this user"))
                 }
@@ -238,10 +249,10 @@ pub(crate) fn with_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 /// A schema with its ID, or why it cannot be used.
-type Parsed = Result<(i32, Arc<Schema>), String>;
+pub(super) type Parsed = Result<(i32, Arc<Schema>), String>;
 
 /// Parses the schema in a response, after fetching its references. Fails only if the registry is unavailable.
-async fn parse(api: &Api, response: Value) -> Result<Parsed, Failure> {
+pub(super) async fn parse(api: &Api, response: Value) -> Result<Parsed, Failure> {
     let (id, source) = match source_of(response) {
         Ok(found) => found,
         Err(reason) => return Ok(Err(reason)),
@@ -276,9 +287,28 @@ async fn parse(api: &Api, response: Value) -> Result<Parsed, Failure> {
     })
 }
 
+/// Confluent's registry leaves the ID out of a response if the request has named it.
+fn with_id(mut response: Value, key: SchemaKey) -> Value {
+    if let (Some(fields), SchemaKey::Id(id)) = (response.as_object_mut(), key) {
+        fields.insert("id".to_owned(), id.into());
+    }
+    response
+}
+
 /// Reads the ID and the source of the schema in a response.
 fn source_of(response: Value) -> Result<(i32, Arc<Source>), String> {
-    let SchemaValue { id, schema_type, schema, references, .. } = serde_json::from_value(response)
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Described {
+        #[serde(default)]
+        id: i32,
+        schema_type: Option<Format>,
+        schema: String,
+        references: Option<Vec<Reference>>,
+    }
+
+    let Described { id, schema_type, schema, references } = serde_json::from_value(response)
         .map_err(|error| format!("the registry's response is malformed: {error}"))?;
-    Ok((id, Arc::new(Source { format: schema_type, text: schema, references })))
+    let (format, references) = (schema_type.unwrap_or_default(), references.unwrap_or_default());
+    Ok((id, Arc::new(Source { format, text: schema, references })))
 }

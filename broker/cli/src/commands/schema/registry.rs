@@ -8,11 +8,11 @@ use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub(super) fn versions_path(subject: &str) -> String {
+pub(crate) fn versions_path(subject: &str) -> String {
     format!("subjects/{}/versions", encoded(subject))
 }
 
-pub(super) fn get(path: String) -> Request {
+pub(crate) fn get(path: String) -> Request {
     Request::at_root(Method::GET, path)
 }
 

@@ -13,14 +13,17 @@
 //! broker drops the duplicate. The records are written outside of transactions, because aborted ones would be
 //! duplicates for `read_uncommitted` consumers. Only the checkpoint is transactional, so that a new run fences the old.
 //!
-//! Reading order: `topics`, `checkpoint`, `range`, `partitioner`, `rounds`, `reader`, `filter`, `writer`.
+//! Reading order: `clusters`, `topics`, `checkpoint`, `range`, `partitioner`, `rounds`, `reader`, `filter`, `schemas`,
+//! `writer`.
 
 mod checkpoint;
+mod clusters;
 mod filter;
 mod partitioner;
 mod range;
 mod reader;
 mod rounds;
+mod schemas;
 mod topics;
 mod writer;
 
@@ -28,7 +31,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -45,9 +48,9 @@ use alluvium_cli_terminal::{
     signals::interrupted,
 };
 use alluvium_client::{
-    Client,
     connection::is_retriable,
     failure::{Exit, Failure, exit_of},
+    partitioner::Partitioner,
 };
 use alluvium_formats::{offset_spec::OffsetSpec, records::matcher::Matcher};
 use clap::Args;
@@ -56,7 +59,7 @@ use serde_json::json;
 
 use self::{
     checkpoint::{Checkpoint, Range, Store},
-    partitioner::Partitioner,
+    clusters::{ClusterArgs, Clusters},
     topics::Topics,
 };
 use super::named::has_wildcard;
@@ -95,11 +98,16 @@ pub(crate) struct CopyArgs {
     topics: Vec<String>,
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Apply the filters to the JSON of records that are encoded with a schema; they are still copied unchanged
+    /// Apply the filters to the JSON of records that are encoded with a schema; they are still copied encoded
     #[arg(long)]
     decode: bool,
     #[command(flatten)]
     urls: UrlArgs,
+    #[command(flatten)]
+    clusters: ClusterArgs,
+    /// Register no schemas for the target, and leave the records' schema IDs as they are
+    #[arg(long)]
+    keep_schema_ids: bool,
     /// Partition by key with this hash [default: that of the source's newest records, if the partition counts differ]
     #[arg(long, value_name = "HASH")]
     partitioner: Option<Partitioner>,
@@ -121,6 +129,7 @@ pub(crate) struct CopyArgs {
 struct Job<'a> {
     context: &'a Context,
     arguments: &'a CopyArgs,
+    clusters: &'a Clusters<'a>,
     /// The parsed `--offset`.
     spec: OffsetSpec,
     /// The compiled filter flags.
@@ -154,17 +163,17 @@ struct State {
 }
 
 pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit, CommandError> {
-    let (patterns, target) = topics::split_target(&arguments.topics)?;
+    let (patterns, target) = topics::split_target(&arguments.topics, arguments.clusters.has_profile())?;
     let spec = arguments.selection.range(context.clock.now_ms())?;
     // A malformed condition is refused without a connection.
     arguments.selection.at(context.clock.now_ms()).matcher()?;
 
-    let client = Client::connect(&context.settings).await?;
+    let clusters = Clusters::connect(context, &arguments.clusters).await?;
     let mut jobs = Vec::new();
     let mut states = Vec::new();
-    for source in topics::select_sources(&client, patterns, target).await? {
-        let topics = Topics::describe(Arc::clone(&client), &source, target).await?;
-        let (job, state) = prepare(context, arguments, spec, topics).await?;
+    for source in topics::select_sources(&clusters, patterns, target).await? {
+        let topics = Topics::describe(&clusters, &source, target).await?;
+        let (job, state) = prepare(context, arguments, &clusters, spec, topics).await?;
         jobs.push(job);
         states.push(state);
     }
@@ -203,14 +212,24 @@ pub(super) async fn run(context: &Context, arguments: &CopyArgs) -> Result<Exit,
 async fn prepare<'a>(
     context: &'a Context,
     arguments: &'a CopyArgs,
+    clusters: &'a Clusters<'a>,
     spec: OffsetSpec,
     topics: Topics,
 ) -> Result<(Job<'a>, State), Failure> {
     let matcher = arguments.selection.at(context.clock.now_ms()).matcher()?;
     let name = name_of(arguments, &topics);
     let partitioner = arguments.partitioner.map_or_else(OnceLock::new, OnceLock::from);
-    let mut job =
-        Job { context, arguments, spec, matcher, topics, name, partitioner, undecided: Mutex::default() };
+    let mut job = Job {
+        context,
+        arguments,
+        clusters,
+        spec,
+        matcher,
+        topics,
+        name,
+        partitioner,
+        undecided: Mutex::default(),
+    };
 
     filter::require_fields(&job).await?;
 
@@ -271,6 +290,10 @@ fn name_of(arguments: &CopyArgs, topics: &Topics) -> String {
         selection.push(json!([undecodable, invert, ignore_case]));
     }
 
+    // Such a copy stores its checkpoint in another form.
+    if arguments.clusters.has_profile() {
+        selection.push(json!("between profiles"));
+    }
     let checksum = crc32c(json!(selection).to_string().as_bytes());
     format!("{NAME_PREFIX}{}.{}.{checksum:08x}", topics.source.name, topics.target.name)
 }

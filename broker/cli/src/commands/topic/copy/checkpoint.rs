@@ -3,15 +3,19 @@
 //! A copy runs in *rounds*, each of which writes at most one batch to each target partition. Before that, it stores a
 //! checkpoint with an *intent* for each batch, by which a later run can find out whether the batch was written.
 //!
-//! A checkpoint is JSON in the offset metadata of a group. Each source partition holds its `Range`, and the first also the
-//! `Plan`. Each target partition holds its last `Intent`. The offsets themselves are -1, which means none, so that the
-//! group shows no lag after the copy.
+//! A checkpoint is JSON in the offset metadata of a group in the target's cluster. The offsets themselves are -1, which
+//! means none, so that the group shows no lag after the copy. Each source partition holds its `Range`, and the first also
+//! the `Plan`. Each target partition holds its last `Intent`. A source in another cluster can hold nothing, so `pieces`
+//! spreads that checkpoint over the target's partitions.
+
+mod pieces;
 
 use std::{collections::BTreeMap, time::Duration};
 
 use alluvium_client::{
     BACKOFF, TopicPartition,
     failure::{Exit, Failure},
+    partitioner::Partitioner,
     transaction::Transaction,
 };
 use alluvium_protocol::{
@@ -21,14 +25,14 @@ use alluvium_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{Job, RETRY_TIME, is_transient, partitioner::Partitioner, topics::denied};
+use super::{Job, RETRY_TIME, is_transient, topics::denied};
 
 /// A run that is killed while it stores a checkpoint leaves a transaction open for this long.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each offset expires by itself, so the unchanged entries are stored again at this interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Checkpoint {
     pub(super) plan: Plan,
     /// By source partition.
@@ -105,6 +109,9 @@ impl Checkpoint {
     }
 }
 
+/// The offset metadata of one group.
+type Entries = BTreeMap<TopicPartition, String>;
+
 /// The metadata of one offset.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -137,8 +144,8 @@ pub(super) struct Store<'a> {
     transaction: Transaction,
     /// The number of the last checkpoint. Each one has the next higher number.
     number: u64,
-    /// The entries that were stored since `refreshed`.
-    saved: BTreeMap<TopicPartition, String>,
+    /// The entries that were stored since `refreshed`, by group.
+    saved: BTreeMap<String, Entries>,
     refreshed: Instant,
 }
 
@@ -147,7 +154,9 @@ impl<'a> Store<'a> {
     pub(super) async fn open(job: &'a Job<'a>) -> Result<Self, Failure> {
         let deadline = Instant::now() + RETRY_TIME;
         let transaction = loop {
-            match Transaction::begin_with_timeout(&job.topics.client, &job.name, TRANSACTION_TIMEOUT).await {
+            match Transaction::begin_with_timeout(&job.topics.target.client, &job.name, TRANSACTION_TIMEOUT)
+                .await
+            {
                 Ok(transaction) => break transaction,
                 Err(failure) => pause_to_retry(job, failure, deadline).await?,
             }
@@ -171,24 +180,38 @@ impl<'a> Store<'a> {
         }
 
         self.number += 1;
-        let mut changed = self.entries_of(checkpoint);
-        changed.retain(|partition, entry| self.saved.get(partition) != Some(&*entry));
+        let mut groups = if self.job.arguments.clusters.has_profile() {
+            pieces::split(self.job, checkpoint)
+        } else {
+            BTreeMap::from([(self.job.name.clone(), self.entries_of(checkpoint))])
+        };
+        for (group, changed) in &mut groups {
+            // A transaction needs an entry, so the first is stored in any case.
+            let first = changed.keys().next().cloned();
+            let saved = self.saved.entry(group.clone()).or_default();
+            changed.retain(|partition, entry| {
+                Some(partition) == first.as_ref() || saved.get(partition) != Some(&*entry)
+            });
+        }
 
-        let client = &self.job.topics.client;
+        let client = &self.job.topics.target.client;
         let deadline = Instant::now() + RETRY_TIME;
-        while let Err(failure) = self.transaction.add_offset_metadata(client, &self.job.name, &changed).await
-        {
-            pause_to_retry(self.job, failure, deadline).await?;
+        for (group, changed) in &groups {
+            while let Err(failure) = self.transaction.add_offset_metadata(client, group, changed).await {
+                pause_to_retry(self.job, failure, deadline).await?;
+            }
         }
         while let Err(failure) = self.transaction.commit_and_continue(client).await {
             pause_to_retry(self.job, failure, deadline).await?;
         }
 
-        self.saved.extend(changed);
+        for (group, changed) in groups {
+            self.saved.entry(group).or_default().extend(changed);
+        }
         Ok(())
     }
 
-    fn entries_of(&self, checkpoint: &Checkpoint) -> BTreeMap<TopicPartition, String> {
+    fn entries_of(&self, checkpoint: &Checkpoint) -> Entries {
         let topics = &self.job.topics;
         let number = self.number;
         let text = |entry: Entry| serde_json::to_string(&entry).expect("an entry has no maps");
@@ -217,29 +240,41 @@ struct Stored {
 }
 
 async fn fetch(job: &Job<'_>, require_stable: bool) -> Result<Option<Stored>, Failure> {
-    let group =
-        OffsetFetchRequestGroup { group_id: Str::from(&*job.name), topics: None, ..Default::default() };
+    let texts = fetch_group(job, &job.name, require_stable).await?;
+    if texts.is_empty() {
+        return Ok(None);
+    }
+    if job.arguments.clusters.has_profile() {
+        return Ok(Some(Stored { number: 0, checkpoint: pieces::join(job, texts, require_stable).await? }));
+    }
+
+    let mut entries = Vec::new();
+    for (partition, text) in texts {
+        entries.push((partition, serde_json::from_str(&text).map_err(|_| damaged(job))?));
+    }
+    assemble(&entries).map(Some).ok_or_else(|| damaged(job))
+}
+
+/// The metadata of each of a group's offsets, with its partition number.
+async fn fetch_group(job: &Job<'_>, name: &str, require_stable: bool) -> Result<Vec<(i32, String)>, Failure> {
+    let group = OffsetFetchRequestGroup { group_id: Str::from(name), topics: None, ..Default::default() };
     let request = OffsetFetchRequest { groups: vec![group], require_stable, ..Default::default() };
 
     let deadline = Instant::now() + RETRY_TIME;
     let response = loop {
-        match job.topics.client.request_coordinator(&job.name, &request, first_error).await {
+        match job.topics.target.client.request_coordinator(name, &request, first_error).await {
             Ok(response) => break response,
             Err(failure) => pause_to_retry(job, failure, deadline).await?,
         }
     };
 
-    let mut entries = Vec::new();
-    for topic in response.groups.iter().flat_map(|group| &group.topics) {
-        for partition in &topic.partitions {
-            let entry = serde_json::from_str(partition.metadata.as_deref().unwrap_or_default());
-            entries.push((partition.partition_index, entry.map_err(|_| damaged(job))?));
-        }
-    }
-    if entries.is_empty() {
-        return Ok(None);
-    }
-    assemble(&entries).map(Some).ok_or_else(|| damaged(job))
+    let partitions =
+        response.groups.iter().flat_map(|group| &group.topics).flat_map(|topic| &topic.partitions);
+    Ok(partitions
+        .map(|partition| {
+            (partition.partition_index, partition.metadata.as_deref().unwrap_or_default().to_owned())
+        })
+        .collect())
 }
 
 fn first_error(response: &OffsetFetchResponse) -> i16 {
@@ -274,8 +309,10 @@ fn assemble(entries: &[(i32, Entry)]) -> Option<Stored> {
 fn damaged(job: &Job<'_>) -> Failure {
     let message =
         format!("the progress of this copy, in group '{}', was changed or has partly expired", job.name);
-    Failure::local(Exit::Failed, "PROGRESS_LOST", &job.name, message)
-        .hint(format!("to copy the whole range again, alluvium group delete {}", job.name))
+    Failure::local(Exit::Failed, "PROGRESS_LOST", &job.name, message).hint(format!(
+        "to copy the whole range again, alluvium group delete {}{}",
+        job.name, job.clusters.target_flag
+    ))
 }
 
 /// Waits if the request should be sent again, and otherwise returns the failure in the terms of a copy.

@@ -30,7 +30,11 @@ fn decodes(job: &Job<'_>) -> bool {
 }
 
 async fn connect(job: &Job<'_>) -> Result<Decoding, Failure> {
-    let mut decoding = Decoding::connect(job.context, &job.arguments.urls, JsonStyle::Plain).await?;
+    let Some(api) = job.clusters.source_registry(job.arguments).connect().await? else {
+        let failure = Failure::usage("--decode", "the source has no schema registry to decode with");
+        return Err(failure.hint("--from-registry URL"));
+    };
+    let mut decoding = Decoding::new(api, JsonStyle::Plain);
     decoding.require_fields(&job.topics.source.name, &job.arguments.selection.field).await?;
     Ok(decoding)
 }

@@ -15,7 +15,7 @@ use alluvium_protocol::ErrorCode;
 use super::{
     Job,
     checkpoint::{Checkpoint, Plan, Range},
-    partitioner,
+    partitioner, schemas,
     topics::Topics,
 };
 use crate::commands::topic::position::{Watermarks, check_reached};
@@ -48,12 +48,13 @@ async fn watermarks(job: &Job<'_>) -> Result<Watermarks, Failure> {
 
     let indexes = (0..source.partition_count).filter(|index| chosen.is_empty() || chosen.contains(index));
     let partitions: Vec<_> = indexes.map(|index| source.partition(index)).collect();
-    job.topics.client.watermarks(&partitions).await
+    source.client.watermarks(&partitions).await
 }
 
 /// The checkpoint of a new copy.
 async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
-    let Topics { client, source, target, .. } = &job.topics;
+    let Topics { source, target, .. } = &job.topics;
+    let client = &source.client;
     let watermarks = watermarks(job).await?;
     check_reached("--offset", job.spec.from, &watermarks)?;
     let starts = client.resolve(job.spec.from, &watermarks).await?;
@@ -87,14 +88,17 @@ async fn begin(job: &Job<'_>) -> Result<Checkpoint, Failure> {
         to_ms,
     };
     if source.partition_count != target.partition_count {
-        plan.partitioner = Some(partitioner::choose(job).await?);
+        plan.partitioner = Some(partitioner::choose(job, partitioner::COUNTS_DIFFER).await?);
+    } else if source.partition_count > 1 && schemas::may_change_keys(job).await? {
+        plan.partitioner = Some(partitioner::choose(job, partitioner::KEYS_CHANGE).await?);
     }
     Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
 }
 
 /// What the range has gained since a finished copy. It begins where that ended, so that no gap is left.
 async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Failure> {
-    let Topics { client, source, target, .. } = &job.topics;
+    let Topics { source, target, .. } = &job.topics;
+    let client = &source.client;
     let watermarks = watermarks(job).await?;
     let ends = client.resolve(stop_of(&job.spec), &watermarks).await?;
 
@@ -118,7 +122,7 @@ async fn extend(job: &Job<'_>, finished: &Checkpoint) -> Result<Checkpoint, Fail
         if source.partition_count == target.partition_count {
             plan.target_partitions = target.partition_count;
         } else {
-            plan.partitioner = Some(partitioner::choose(job).await?);
+            plan.partitioner = Some(partitioner::choose(job, partitioner::COUNTS_DIFFER).await?);
         }
     }
     Ok(Checkpoint { plan, ranges, intents: BTreeMap::new() })
@@ -132,8 +136,8 @@ pub(super) fn explain(job: &Job<'_>, stored: Option<&Checkpoint>, planned: &Chec
     if stored.is_done() {
         note(format!(
             "this copy was made at {began}, so only what its range has gained since is copied; to copy its records \
-             again, alluvium group delete {}",
-            job.name
+             again, alluvium group delete {}{}",
+            job.name, job.clusters.target_flag
         ));
     } else {
         note(format!("continuing the copy that began at {began}, with the range that it had then"));

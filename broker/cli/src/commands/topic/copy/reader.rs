@@ -27,7 +27,7 @@ use alluvium_protocol::ErrorCode;
 use log_store::batch::{compression::Codec, record::Record};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Job, checkpoint::Plan, filter::Filter, is_transient};
+use super::{Job, checkpoint::Plan, filter::Filter, is_transient, schemas::Schemas};
 
 /// Reading pauses when the selected records take this much memory. A merge then reads on for the partitions that have
 /// less than their share of it, until each has a record.
@@ -99,6 +99,7 @@ pub(super) struct Reader<'a> {
     job: &'a Job<'a>,
     plan: Plan,
     pub(super) filter: Filter<'a>,
+    schemas: Schemas<'a>,
     pub(super) partitions: BTreeMap<i32, PartitionReader>,
     /// How many of `partitions` have unread offsets.
     unfinished: usize,
@@ -128,6 +129,7 @@ impl<'a> Reader<'a> {
             job,
             plan,
             filter: Filter::new(job),
+            schemas: Schemas::new(job, plan),
             partitions,
             unfinished,
             buffered_bytes: 0,
@@ -230,7 +232,7 @@ impl<'a> Reader<'a> {
             let mut options = FetchOptions { read_committed: true, decode: false, ..Default::default() };
             let wanted_bytes = i32::try_from((share / 4).max(MIN_FETCH_BYTES)).unwrap_or(i32::MAX);
             options.partition_bytes = options.partition_bytes.min(wanted_bytes);
-            Fetcher::start(Arc::clone(&self.job.topics.client), positions, options)
+            Fetcher::start(Arc::clone(&self.job.topics.source.client), positions, options)
         })
     }
 
@@ -265,6 +267,9 @@ impl<'a> Reader<'a> {
                 if !self.job.topics.target_config.has_key_index {
                     // The headers of a conditional append were checked at the source, and this target would reject them.
                     selected.record.headers.retain(|(name, _)| !CONDITIONS.contains(&&name[..]));
+                }
+                if self.schemas.concerns(&selected) {
+                    self.schemas.bring(&mut selected).await?;
                 }
                 self.buffered_bytes += memory_of(&selected);
                 partition.buffered_bytes += memory_of(&selected);

@@ -105,7 +105,7 @@ impl<'a> Writer<'a> {
     ) -> Vec<Result<Vec<PartitionResponse>, Failure>> {
         let topics = &self.job.topics;
         let partitions: Vec<_> = batches.keys().map(|index| topics.target.partition(*index)).collect();
-        let leaders = match topics.client.leaders(&partitions).await {
+        let leaders = match topics.target.client.leaders(&partitions).await {
             Ok(leaders) => leaders,
             Err(failure) => return vec![Err(failure)],
         };
@@ -133,7 +133,7 @@ impl<'a> Writer<'a> {
             topics: vec![TopicData { name, partitions, ..Default::default() }],
         };
 
-        let connection = self.job.topics.client.node(leader).await?;
+        let connection = self.job.topics.target.client.node(leader).await?;
         let response =
             connection.request_with_wait(&request, wait).await.map_err(ConnectionError::into_failure)?;
         wait_for_throttle(response.throttle_time_ms).await;
@@ -322,7 +322,7 @@ async fn is_written(
 
     let positions = BTreeMap::from([(job.topics.target.partition(partition), offsets.start)]);
     let options = FetchOptions { decode: false, ..Default::default() };
-    let mut fetcher = Fetcher::start(Arc::clone(&job.topics.client), positions, options);
+    let mut fetcher = Fetcher::start(Arc::clone(&job.topics.target.client), positions, options);
     while let Some(fetched) = fetcher.next().await {
         let fetched = fetched?;
         for batch in &fetched.batches {

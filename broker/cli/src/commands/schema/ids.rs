@@ -1,0 +1,209 @@
+//! Finds out what the schema IDs in records mean in one registry, for the commands that move records between registries.
+
+use std::{collections::HashMap, rc::Rc, sync::Arc};
+
+use alluvium_cli_connection::{
+    context::Context,
+    http::{Api, UrlArgs, failure},
+};
+use alluvium_cli_terminal::notice::warn;
+use alluvium_client::failure::{Exit, Failure};
+use alluvium_formats::records::json::ConsumedRecord;
+use alluvium_schemas::{
+    Decoder, JsonStyle,
+    wire::{Part, Parts, SchemaKey},
+};
+use hyper::Uri;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::{codecs::parse, registry::get};
+
+/// Binary data can begin like a schema ID, each record with another. After this many that are not registered, only IDs
+/// below `LARGE_ID` are looked up.
+const MAX_MISSES: usize = 64;
+const LARGE_ID: i32 = 1 << 24;
+const MAX_REMEMBERED: usize = 100_000;
+
+/// Where a command finds a cluster's schema registry.
+#[derive(Clone, Copy)]
+pub(crate) struct Location<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) urls: &'a UrlArgs,
+    /// A registry that is apart from the brokers.
+    pub(crate) separate: Option<&'a Uri>,
+}
+
+impl<'a> Location<'a> {
+    pub(crate) fn new(context: &'a Context, urls: &'a UrlArgs) -> Self {
+        Self { context, urls, separate: None }
+    }
+
+    /// `None` for Kafka, unless the user has named its registry.
+    pub(crate) async fn connect(self) -> Result<Option<Api>, Failure> {
+        match self.separate {
+            Some(url) => Api::of_registry(self.context, url).map(Some),
+            None if self.urls.is_given() => Api::connect(self.context, self.urls).await.map(Some),
+            None => Api::over_kafka(self.context).await,
+        }
+    }
+}
+
+pub(crate) struct Registered {
+    pub(crate) id: i32,
+    pub(crate) guid: Option<Uuid>,
+    /// The registry's description.
+    pub(crate) document: Value,
+    pub(crate) versions: Vec<SubjectVersion>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct SubjectVersion {
+    pub(crate) subject: String,
+    pub(crate) version: i32,
+}
+
+impl Registered {
+    /// Its version in the subject of a topic's keys or values.
+    pub(crate) fn version_for(&self, topic: &str, part: Part) -> Option<&SubjectVersion> {
+        self.versions.iter().find(|version| {
+            let suffix = version.subject.strip_prefix(topic).and_then(|rest| rest.strip_prefix('-'));
+            suffix == Some(part.name())
+        })
+    }
+}
+
+pub(crate) struct SchemaIds<'a> {
+    location: Location<'a>,
+    /// Connects when it is first needed.
+    api: Option<Option<Rc<Api>>>,
+    found: HashMap<SchemaKey, Option<Arc<Registered>>>,
+    misses: usize,
+    decoder: Decoder,
+}
+
+impl<'a> SchemaIds<'a> {
+    pub(crate) fn new(location: Location<'a>) -> Self {
+        Self {
+            location,
+            api: None,
+            found: HashMap::new(),
+            misses: 0,
+            decoder: Decoder::new(JsonStyle::Plain),
+        }
+    }
+
+    /// `None` if the cluster has no registry.
+    pub(crate) async fn api(&mut self) -> Result<Option<Rc<Api>>, Failure> {
+        if self.api.is_none() {
+            self.api = Some(self.location.connect().await?.map(Rc::new));
+        }
+        Ok(self.api.clone().flatten())
+    }
+
+    /// Looks up the schemas that these records name, for `schema_of`.
+    pub(crate) async fn prepare(
+        &mut self,
+        records: impl IntoIterator<Item = Parts<'_>>,
+    ) -> Result<(), Failure> {
+        if self.decoder.is_full() || self.found.len() > MAX_REMEMBERED {
+            self.decoder.clear();
+            self.found.clear();
+        }
+        for record in records {
+            for key in Part::BOTH.into_iter().filter_map(|part| record.schema_key(part)) {
+                self.look_up(key).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// `None` if the schema is not registered, or not visible to the user.
+    pub(crate) async fn look_up(&mut self, key: SchemaKey) -> Result<Option<Arc<Registered>>, Failure> {
+        if let Some(known) = self.found.get(&key) {
+            return Ok(known.clone());
+        }
+        if self.misses >= MAX_MISSES && matches!(key, SchemaKey::Id(LARGE_ID..)) {
+            return Ok(None);
+        }
+
+        let Some(api) = self.api().await? else { return Ok(None) };
+        let found = fetch(&api, key).await?.map(Arc::new);
+        match &found {
+            Some(schema) => self.decoder.insert(key, parse(&api, schema.document.clone()).await?),
+            None => self.misses += 1,
+        }
+        self.found.insert(key, found.clone());
+        Ok(found)
+    }
+
+    /// The schema with which a part of a record in `topic` is encoded. Binary data can begin like a schema ID, so the
+    /// schema must be in the topic's subject, or decode the data.
+    pub(crate) fn schema_of(&self, topic: &str, record: Parts<'_>, part: Part) -> Option<Arc<Registered>> {
+        let schema = self.found.get(&record.schema_key(part)?)?.as_ref()?;
+        let is_its_schema = schema.version_for(topic, part).is_some()
+            || self.decoder.decode(record).0[part as usize].is_some();
+        is_its_schema.then(|| Arc::clone(schema))
+    }
+}
+
+async fn fetch(api: &Api, key: SchemaKey) -> Result<Option<Registered>, Failure> {
+    #[derive(Deserialize)]
+    struct InContext {
+        id: i32,
+    }
+
+    let id = match key {
+        SchemaKey::Id(id) => id,
+        SchemaKey::Guid(guid) => {
+            let ids: Option<Vec<InContext>> = find(api, format!("schemas/guids/{guid}/ids")).await?;
+            let Some(first) = ids.iter().flatten().next() else { return Ok(None) };
+            first.id
+        }
+    };
+    let Some(document) = find::<Value>(api, format!("schemas/ids/{id}")).await? else { return Ok(None) };
+    let versions = find(api, format!("schemas/ids/{id}/versions?deleted=true")).await?.unwrap_or_default();
+    let guid = document["guid"].as_str().and_then(|guid| guid.parse().ok());
+    Ok(Some(Registered { id, guid, document, versions }))
+}
+
+/// The document at `path`; `None` if there is none, or the user may not see it.
+pub(crate) async fn find<T: DeserializeOwned>(api: &Api, path: String) -> Result<Option<T>, Failure> {
+    match api.send(&get(path.clone())).await? {
+        (200, body) => serde_json::from_value(body).map(Some).map_err(|error| {
+            Failure::local(
+                Exit::Failed,
+                "BAD_RESPONSE",
+                &*path,
+                format!("{path}: the response is malformed: {error}"),
+            )
+        }),
+        (403 | 404, _) => Ok(None),
+        (status, body) => Err(failure(&path, status, &body)),
+    }
+}
+
+/// Finds the GUIDs that `--jsonl` prints beside schema IDs, so that an import can tell what the IDs meant.
+pub(crate) struct ExportedGuids<'a>(Option<SchemaIds<'a>>);
+
+impl<'a> ExportedGuids<'a> {
+    pub(crate) fn new(location: Location<'a>, is_wanted: bool) -> Self {
+        Self(is_wanted.then(|| SchemaIds::new(location)))
+    }
+
+    /// An export may be a rescue, so it goes on without a registry.
+    pub(crate) async fn prepare(&mut self, records: &[ConsumedRecord]) {
+        if let Some(ids) = &mut self.0
+            && let Err(failure) = ids.prepare(records.iter().map(Parts::from)).await
+        {
+            warn(format!("the lines do not say which schemas their IDs mean: {}", failure.message));
+            self.0 = None;
+        }
+    }
+
+    /// Those of the key and of the value.
+    pub(crate) fn of(&self, record: &ConsumedRecord) -> [Option<Uuid>; 2] {
+        Part::BOTH.map(|part| self.0.as_ref()?.schema_of(&record.topic, record.into(), part)?.guid)
+    }
+}
