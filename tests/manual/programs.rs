@@ -7,7 +7,7 @@
 use std::{
     fs::{self, File},
     os::unix::{fs::symlink, process::CommandExt},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
@@ -45,6 +45,22 @@ fn the_javascript_programs_work() {
 }
 
 #[test]
+#[ignore = ".ci/run interop"]
+fn the_workers_get_a_keys_records_in_order() {
+    let text = page("guides/order-by-key.md");
+    let output = Example::of(section(&text, "Java")).output;
+    for (heading, guide) in [("Java", "guides/java.md"), ("Python", "guides/python.md")] {
+        let (_directory, folder) = set_up(&page(guide));
+        save_files(&folder, section(&text, heading));
+        let commands = shell_blocks(section(&text, heading)).remove(0);
+
+        let site = Site::start(&folder, "alluvium server --ephemeral --port 9092");
+        site.succeed(&script(section(&text, "Create the queue")));
+        assert_eq!(site.consume(&Example { commands, output: output.clone() }), output);
+    }
+}
+
+#[test]
 fn the_guides_install_the_clients_that_the_suites_test() {
     for (name, client, prefix) in [
         ("guides/java.md", "kafka", "<version>"),
@@ -57,19 +73,26 @@ fn the_guides_install_the_clients_that_the_suites_test() {
     }
 }
 
-fn follow(name: &str) {
-    let text = page(name);
+/// Follows a guide's section "Set up". Returns a temporary directory, and the project's folder in it.
+fn set_up(text: &str) -> (tempfile::TempDir, PathBuf) {
     let directory = tempfile::tempdir().expect("a directory");
     // npm rejects a directory whose name begins with a dot, and Go ignores a module in `TMPDIR` itself.
-    let folder = &directory.path().join("payments");
+    let folder = directory.path().join("payments");
     fs::create_dir_all(folder.join("tools")).expect("a directory");
     symlink(program(), folder.join("tools/alluvium")).expect("a link");
 
+    // Go resolves the imports of the programs.
     for heading in ["Set up", "Produce", "Consume in a group"] {
-        save_files(folder, section(&text, heading));
+        save_files(&folder, section(text, heading));
     }
-    let installed = run(&mut shell(folder, &[], &script(section(&text, "Set up"))));
+    let installed = run(&mut shell(&folder, &[], &script(section(text, "Set up"))));
     assert!(installed.success, "{}\n{}", installed.stdout, installed.stderr);
+    (directory, folder)
+}
+
+fn follow(name: &str) {
+    let text = page(name);
+    let (_directory, folder) = &set_up(&text);
 
     let create_topic = shell_blocks(section(&text, "Produce")).remove(0);
     let producer = Example::of(section(&text, "Produce"));

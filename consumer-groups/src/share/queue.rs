@@ -353,6 +353,7 @@ impl Queue {
 
         self.expire_records(now_ms);
         self.unblock_after_reads();
+        self.feed_hungry_keys();
 
         while self.room() > 0
             && let Some(record) = self.pages.take_due(now_ms)
@@ -399,7 +400,7 @@ impl Queue {
 
         let is_at_limit = self.pages.len() >= MAX_PAGES
             || self.tried.len() >= MAX_FAILED_RECORDS
-            || self.order.as_ref().is_some_and(|order| order.is_full(self.room()));
+            || self.order.as_ref().is_some_and(|order| order.is_full(self.room(), !self.ready.is_empty()));
         if is_at_limit {
             return None;
         }
@@ -444,6 +445,7 @@ impl Queue {
         } else {
             self.reload_page(range, records, now_ms);
         }
+        self.limit_blocked();
         self.evict_excess();
     }
 
@@ -753,6 +755,9 @@ impl Queue {
             && let Some(next_of_key) = order.remove(offset)
         {
             self.make_ready(next_of_key);
+        }
+        if self.order.as_ref().is_some_and(KeyOrder::has_new_hunger) {
+            self.feed_hungry_keys();
         }
     }
 

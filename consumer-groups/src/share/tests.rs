@@ -1,3 +1,4 @@
+mod key_order;
 mod long_work;
 
 use std::{

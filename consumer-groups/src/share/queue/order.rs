@@ -5,12 +5,17 @@
 //!
 //! With `Policy::batches_keys`, one response may hold a run of a key's first records. Nothing else of that key is then
 //! delivered until none of the run is locked.
+//!
+//! A slow key must not fill the memory for the others, so `tails` leaves its later records in the log.
+
+mod tails;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
 
+use self::tails::Tails;
 use super::{Queue, RecordMeta, pages::base_of, ready::Key};
 use crate::share::PAGE;
 
@@ -35,7 +40,7 @@ struct KeyedRecord {
 
 #[derive(Debug, Default)]
 pub(super) struct KeyOrder {
-    /// The unfinished records with a key.
+    /// The unfinished records with a key, except those in `tails`.
     by_key: BTreeSet<KeyedRecord>,
     /// The key hash of the same records, by offset.
     key_of: BTreeMap<i64, u64>,
@@ -45,6 +50,7 @@ pub(super) struct KeyOrder {
     unread: BTreeSet<i64>,
     /// Whether a page has left `unread` since the blocked records were last checked.
     has_read: bool,
+    tails: Tails,
 }
 
 impl KeyOrder {
@@ -53,16 +59,18 @@ impl KeyOrder {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.key_of.len() + self.blocked.len()
+        self.key_of.len() + self.blocked.len() + self.tails.len()
     }
 
-    /// Whether the blocked records fill the `room` that is left in the read-ahead window.
-    pub(super) fn is_full(&self, room: usize) -> bool {
-        self.blocked.len() >= room || self.key_of.len() >= MAX_KEYED_RECORDS
+    /// Whether to read no new records. Blocked ones fill the `room` that is left in the read-ahead window only while
+    /// the consumers have something else to take.
+    pub(super) fn is_full(&self, room: usize, has_ready: bool) -> bool {
+        let is_far_ahead = self.blocked.len() >= room || self.tails.len() > 0;
+        (is_far_ahead && has_ready) || self.key_of.len() >= MAX_KEYED_RECORDS
     }
 
     pub(super) fn add(&mut self, record: &RecordMeta) {
-        if record.has_key() {
+        if record.has_key() && !self.tails.take(record) {
             self.by_key.insert(KeyedRecord { key_hash: record.key_hash, offset: record.offset });
             self.key_of.insert(record.offset, record.key_hash);
         }
@@ -73,6 +81,7 @@ impl KeyOrder {
         self.blocked.remove(&offset);
         let key = self.key_of.remove(&offset)?;
         self.by_key.remove(&KeyedRecord { key_hash: key, offset });
+        self.note_hunger(key);
 
         let next = self.first_of(key)?;
         self.blocked.remove(&next)
@@ -113,6 +122,9 @@ impl Queue {
     /// Takes a record that has become due, and returns the record of its key that becomes ready, if any.
     pub(super) fn apply_order(&mut self, record: RecordMeta) -> Option<RecordMeta> {
         let Some(order) = &mut self.order else { return Some(record) };
+        if order.tails.take(&record) {
+            return None;
+        }
         let may_join_run = self.policy.batches_keys && record.has_key();
         if !may_join_run {
             return order.pass_or_block(record);
@@ -174,10 +186,14 @@ impl Queue {
     /// Notes the keys in a page that was read again.
     pub(super) fn learn_keys(&mut self, range: &Range<i64>, records: &[RecordMeta]) {
         let Some(order) = &mut self.order else { return };
+        let resumed = order.resume_tails(range, self.policy.lookahead);
         for record in records {
             if self.pages.is_open(record.offset) {
                 order.add(record);
             }
+        }
+        for key in resumed {
+            order.note_hunger(key);
         }
 
         let page_end = range.start + PAGE;
