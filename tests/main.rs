@@ -13,6 +13,7 @@ mod conformance;
 mod console;
 mod crash;
 mod defaults;
+mod erasure;
 mod faults;
 mod flights;
 mod grpc;

@@ -27,6 +27,7 @@ mod operations;
 mod outputs;
 mod packaging;
 mod pauses;
+mod placement;
 mod produce;
 mod profiles;
 mod queue_import;
@@ -276,7 +277,8 @@ const PRINT_ROWS: [(&str, &str); 41] = [
 
 /// Commands that are tested separately from those in `PRINT_ROWS`. Some print free text or a stream. The others need
 /// files, dead-lettered records, a second cluster, a bucket or a broker with ACLs.
-const PRINT_OTHERWISE: [&str; 85] = [
+const PRINT_OTHERWISE: [&str; 86] = [
+    "topic erase",
     "topic copy",
     "topic undelete",
     "cluster export",

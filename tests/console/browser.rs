@@ -123,6 +123,7 @@ fn searches_buttons_and_counts_fit_what_the_broker_has() {
         "withoutAcls",
         "eventOfOnePartition",
         "produceToDeletedTopic",
+        "eraseRecords",
     ] {
         browse(scenario, &broker.http, &[]);
     }

@@ -6,6 +6,7 @@ mod cluster;
 mod commands;
 mod metadata;
 mod migration;
+mod moving;
 mod protobuf;
 mod records;
 mod validation;

@@ -12,6 +12,7 @@ mod compaction;
 mod corruption;
 mod damaged_archive;
 mod deletion;
+mod erasure;
 mod gcs;
 mod gcs_mock;
 mod harness;

@@ -718,6 +718,17 @@ fn restore_rescued(
     disk.rename(&path, &kept).map_err(LogStoreError::io("rename", &path))
 }
 
+/// A folder or a WAL file that a repair has moved aside, if there is any.
+pub fn kept_by_repair(disk: &dyn Disk, data: &Path, wal: &Path) -> Option<PathBuf> {
+    let paths_in =
+        |dir: PathBuf| disk.list(&dir).into_iter().flatten().map(move |entry| dir.join(entry.name));
+    let mut backups =
+        paths_in(data.join(DAMAGED)).filter(|dir| disk.list(dir).is_ok_and(|files| !files.is_empty()));
+    backups
+        .next()
+        .or_else(|| paths_in(wal.to_owned()).find(|path| path.extension() == Some(DAMAGED.as_ref())))
+}
+
 /// Makes a new folder for the files that this repair moves aside.
 fn create_backup_dir(disk: &dyn Disk, data: &Path) -> Result<PathBuf, LogStoreError> {
     let damaged = data.join(DAMAGED);

@@ -1,10 +1,14 @@
 use std::{collections::HashSet, sync::Arc};
 
 use bytes::Bytes;
-use log_store::config::LogConfig;
+use log_store::{LeaderEpoch, config::LogConfig, erasure::ErasedOffsets};
 use proptest::{collection::vec, option, prelude::*, sample};
 
-use super::{features::FeatureLevels, *};
+use super::{
+    erasures::{Report, Step},
+    features::FeatureLevels,
+    *,
+};
 
 /// The IDs of these nodes.
 pub(crate) fn node_ids(numbers: impl IntoIterator<Item = i32>) -> Vec<NodeId> {
@@ -176,6 +180,9 @@ enum Change {
     Catalog(sample::Index, String, Option<String>),
     Definition(String, Option<String>),
     ProducerIds,
+    Erase(sample::Index, Vec<u8>),
+    /// A node reports a step of an erasure.
+    Report(sample::Index, Step),
 }
 
 fn changes() -> impl Strategy<Value = Vec<Change>> {
@@ -187,6 +194,11 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     };
     let name = sample::select(vec!["a", "a.b", "a_b", "c.d_e", "c_d.e", "f"]);
     let index = any::<sample::Index>;
+    let step = prop_oneof![
+        (0..9_u64).prop_map(|replica| Step::Replica(ReplicaId(replica))),
+        Just(Step::Sweep),
+        "[a-z]{0,3}".prop_map(Step::Problem),
+    ];
     vec(
         prop_oneof![
             4 => (name, placements()).prop_map(|(name, placed)| Change::Create(name, placed)),
@@ -197,13 +209,31 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
             2 => (index(), "[ab]", option::of("[0-9]")).prop_map(|(topic, name, value)| Change::Catalog(topic, name, value)),
             2 => ("[ab]", option::of("[0-9]")).prop_map(|(key, value)| Change::Definition(key, value)),
             1 => Just(Change::ProducerIds),
+            2 => (index(), vec(any::<u8>(), 1..9)).prop_map(|(topic, lengths)| Change::Erase(topic, lengths)),
+            4 => (index(), step).prop_map(|(erasure, step)| Change::Report(erasure, step)),
         ],
         0..40,
     )
 }
 
-/// The record that makes the change; `None` if there is nothing to change.
-fn planned(image: &MetadataImage, change: Change, id: u128) -> Option<MetadataRecord> {
+/// The records that make the change.
+fn planned(image: &MetadataImage, change: Change, id: u128) -> Vec<MetadataRecord> {
+    let Change::Erase(index, lengths) = change else {
+        return Vec::from_iter(planned_record(image, change, id));
+    };
+    let topics: Vec<_> = image.topics.values().collect();
+    if topics.is_empty() {
+        return Vec::new();
+    }
+    let mut offsets = ErasedOffsets::new(LeaderEpoch::new(id as i32));
+    for length in lengths.into_iter().map(i64::from) {
+        offsets.push(offsets.end() + length..offsets.end() + 2 * length + 1);
+    }
+    image.plan_erasure(index.get(&topics), vec![(0, offsets)]).unwrap().concat()
+}
+
+/// `None` if there is nothing to change.
+fn planned_record(image: &MetadataImage, change: Change, id: u128) -> Option<MetadataRecord> {
     let pick = |index: sample::Index| {
         let topics: Vec<_> = image.topics.values().cloned().collect();
         (!topics.is_empty()).then(|| (**index.get(&topics)).clone())
@@ -241,6 +271,17 @@ fn planned(image: &MetadataImage, change: Change, id: u128) -> Option<MetadataRe
         Change::Definition(key, value) => {
             MetadataRecord::Definition { key: key.into(), value: value.map(Bytes::from) }
         }
+        Change::Erase(..) => return None,
+        Change::Report(index, step) => {
+            let all: Vec<_> = image.erasures.unfinished.iter().collect();
+            let (key, unfinished) = *all.get(index.index(all.len().max(1)))?;
+            let report = Report { key: *key, node: NodeId(1), version: unfinished.progress.begun, step };
+            assert_eq!(
+                Report::decode_all(&Report::encode_all(std::slice::from_ref(&report))).unwrap()[0],
+                report
+            );
+            image.plan_report(report)?
+        }
         Change::ProducerIds => {
             MetadataRecord::ProducerIds { next: image.next_producer_id + PRODUCER_ID_BLOCK }
         }
@@ -263,10 +304,11 @@ proptest! {
         let (mut image, mut log) = (MetadataImage::default(), Vec::new());
         let mut allocated = HashSet::new();
         for (id, change) in changes.into_iter().enumerate() {
-            let Some(record) = planned(&image, change, id as u128) else { continue };
             let before = image.clone();
-            image.apply(record.clone());
-            log.push(record);
+            for record in planned(&before, change, id as u128) {
+                image.apply(record.clone());
+                log.push(record);
+            }
             for topic in image.topics.values() {
                 let known = before.topics_by_id.get(&topic.id).map_or(0, |known| known.replicas.len());
                 for replica in topic.replicas[known..].iter().flatten() {
@@ -293,10 +335,11 @@ proptest! {
     /// On arbitrary input the parser neither panics nor allocates for a count that exceeds the input.
     #[test]
     fn parser_handles_arbitrary_bytes(
-        kind in prop_oneof![0..10_u16, Just(17)],
+        kind in prop_oneof![0..10_u16, Just(17), Just(22)],
         version in 0..4_u16,
         body in vec(prop_oneof![4 => Just(0), 2 => 0..4_u8, 1 => any::<u8>()], 0..200),
     ) {
+        let _ = Report::decode_all(&body);
         let bytes = [&kind.to_be_bytes()[..], &version.to_be_bytes(), &body].concat();
         if let Ok(record) = MetadataRecord::decode(&bytes) {
             prop_assert_eq!(MetadataRecord::decode(&record.encode()).unwrap(), record);

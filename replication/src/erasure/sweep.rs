@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
-use log_store::{LogStoreError, coverage, disk::Disk, unclaimed};
+use log_store::{LogStoreError, coverage, disk::Disk, repair::doctor::kept_by_repair, unclaimed};
 use tokio::sync::oneshot;
 
 use super::{Eraser, Task};
@@ -115,10 +115,17 @@ async fn clear_directories(eraser: &Eraser, task: &Task) -> Result<bool, Replica
 
     let disk = Arc::clone(&eraser.context.options.disk);
     let data = eraser.context.options.data_dir.clone();
+    let wal = eraser.context.options.wal_dir.clone().unwrap_or_else(|| data.join("wal"));
     let unfinished = Arc::clone(&task.unfinished);
     let clear = move || {
         if is_removing(&*disk, &data, (!may_exist).then_some(&directory))? {
             return Ok(false);
+        }
+        if let Some(kept) = kept_by_repair(&*disk, &data, &wal) {
+            let path = kept.display();
+            return Err(ReplicationError::Rejected(format!(
+                "remove {path}, where a repair may have kept erased records"
+            )));
         }
         match unclaimed::erase(&*disk, &data, unfinished.progress.topic_id, &directory, &unfinished.erasure) {
             Ok(()) => Ok(true),

@@ -38,6 +38,7 @@ const COMMANDS: &[(&str, Stranger)] = &[
     ("search private-orders --text one", IsDenied),
     ("topic create private-archive", IsDenied),
     ("topic copy private-orders private-archive", IsDenied),
+    ("topic erase private-archive --key nobody --wait --yes", IsDenied),
     ("group describe private-billing", IsDenied),
     ("group seek private-billing --to start --yes", IsDenied),
     ("group seek private-billing --to start --live --yes", IsDenied),

@@ -2,7 +2,7 @@
 //
 //   pages       overview, topics, topic, records, schemas, subject, groups, group, queues, queue, dead-letters, jobs, job, exchanges,
 //               mirrors, clients, transactions, brokers, broker-settings, security, acls, events
-//   dialogs     record, produce, export, seek, pause, add-partitions, queue-actions, schema-actions, mirror-actions, settings, palette, session
+//   dialogs     record, produce, export, seek, pause, add-partitions, erase, queue-actions, schema-actions, mirror-actions, settings, palette, session
 //   components  table, pager, chart, bytes, headers, diff, dialog, losses, health, diagnosis, tier
 //   basics      api (requests, failover), sign-on (OpenID Connect), live (refreshing), route, dom, format, amqp (decoding)
 //

@@ -5,6 +5,7 @@ import { read, send } from "./api.js";
 import { trafficCharts, windowChoice, windowOf } from "./chart.js";
 import { askWithPreview, field, row } from "./dialog.js";
 import { badge, button, empty, figures, h, link, meter, notice, path, span } from "./dom.js";
+import { erase } from "./erase.js";
 import { marksOf, readEvents } from "./events.js";
 import { count, NONE, plural, POSITION_HELP, rate, size, sum } from "./format.js";
 import { understand } from "./grammar.js";
@@ -94,7 +95,7 @@ function partitionsView(page) {
     key: (it) => String(it.partition),
     empty: () => empty("No partitions"),
   });
-  return { content: list.content, actions: [button("Trim", () => trim(page.name)), button("Add partitions", () => addPartitions(page.name))] };
+  return { content: list.content, actions: [button("Trim", () => trim(page.name)), button("Erase records", () => erase(page.name)), button("Add partitions", () => addPartitions(page.name))] };
 }
 
 /** @param {Page} page @returns {View} */

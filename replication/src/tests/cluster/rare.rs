@@ -6,6 +6,7 @@
 //! | `workload` | producers that come and go, and metadata changes |
 //! | `mirror` | with every third seed, a mirrored topic and its failover |
 //! | `tiering` | in histories of their own, a faulty bucket, its consumers and restores from it |
+//! | `erasure` | in histories of their own, with and without a bucket, the erasure of keys |
 //! | `events` | faults, operators' commands, restores and unclean elections |
 //! | `checks` | compares the replicas with the acknowledgements, and their derived state with a rebuild |
 //! | `images` | compares each published metadata image with the whole metadata log |
@@ -17,6 +18,7 @@
 //! `seed_nodes_bootstrap`.
 
 mod checks;
+mod erasure;
 mod events;
 pub(crate) mod images;
 mod mirror;
@@ -93,6 +95,7 @@ struct History {
     workload: Arc<Workload>,
     backup: Option<events::Backup>,
     crashed_tasks: usize,
+    erases: bool,
     tiering: Option<Tiering>,
 }
 
@@ -117,6 +120,7 @@ impl History {
             cluster,
             backup: None,
             crashed_tasks: 0,
+            erases: false,
             tiering,
         };
 
@@ -147,17 +151,22 @@ impl Drop for History {
 }
 
 async fn history(seed: u64) -> String {
-    run(seed, None).await
+    run(seed, None, false).await
 }
 
 async fn history_with_bucket(seed: u64) -> String {
-    run(seed, Some(Tiering::begin(seed))).await
+    run(seed, Some(Tiering::begin(seed)), false).await
 }
 
-async fn run(seed: u64, tiering: Option<Tiering>) -> String {
+async fn history_with_erasures(seed: u64) -> String {
+    run(seed, (seed % 3 != 1).then(|| Tiering::begin(seed)), true).await
+}
+
+async fn run(seed: u64, tiering: Option<Tiering>, erases: bool) -> String {
     let has_bucket = tiering.is_some();
     let mut transcript = Transcript::begin(seed);
     let mut history = History::start(seed, tiering).await;
+    history.erases = erases;
     // A restore would undo the failover.
     let mirror = if seed % 3 == 1 && !history.may_lose() && !has_bucket {
         Some(Mirror::create(&history.cluster).await)
@@ -175,6 +184,10 @@ async fn run(seed: u64, tiering: Option<Tiering>) -> String {
         if has_bucket {
             history.next_bucket_event().await;
         }
+        if erases && history.cluster.chance.one_in(3) {
+            history.erase_a_key().await;
+            sleep_ms(history.cluster.chance.below(600)).await;
+        }
         history.switch_write_caching().await;
         history.next_event().await;
     }
@@ -183,6 +196,9 @@ async fn run(seed: u64, tiering: Option<Tiering>) -> String {
     let stopped = tokio::time::timeout(Duration::from_secs(90), history.workload.stop(clients)).await;
     assert!(stopped.is_ok(), "seed {seed}: a client is stuck 90 s after all faults");
     history.cluster.settle().await;
+    if erases && !has_bucket {
+        history.check_erased_bytes().await;
+    }
     history.cluster.agree_on_metadata().await;
     history.cluster.agree().await;
     let records = history.check_at_rest();
@@ -198,8 +214,16 @@ async fn run(seed: u64, tiering: Option<Tiering>) -> String {
     format!("seed {seed}: {:.0?}, {records} records", history.cluster.begun.elapsed())
 }
 
-/// Prints how often each mark was reached, and returns those that were not: either those of tiered storage, or the others.
-fn report_marks(has_bucket: bool) -> Vec<String> {
+/// The histories that must reach a coverage mark.
+#[derive(Clone, Copy, PartialEq)]
+enum Marks {
+    Local,
+    Tiered,
+    Erasure,
+}
+
+/// Prints how often each of these marks was reached, and returns those that were not.
+fn report_marks(wanted: Marks) -> Vec<String> {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     let root = package.ancestors().find(|it| it.join("log-store").is_dir()).unwrap();
     let mut marks =
@@ -209,8 +233,18 @@ fn report_marks(has_bucket: bool) -> Vec<String> {
     let tiered =
         tiered.map(|it| coverage::marks_in(&root.join("replication/src").join(it)).unwrap()).concat();
     marks.retain(|mark| {
-        has_bucket
-            == (tiered.contains(mark) || mark.contains("released records") || mark.contains("undelete"))
+        let is_tiered =
+            tiered.contains(mark) || mark.contains("released records") || mark.contains("undelete");
+        let is_of_erasure =
+            ["records are erased", "erased records", "swept its WAL"].iter().any(|it| mark.contains(it));
+        wanted
+            == if is_of_erasure {
+                Marks::Erasure
+            } else if is_tiered {
+                Marks::Tiered
+            } else {
+                Marks::Local
+            }
     });
     assert!(!marks.is_empty(), "the source files have no marks");
     for mark in &marks {
@@ -222,12 +256,23 @@ fn report_marks(has_bucket: bool) -> Vec<String> {
 
 #[test]
 fn rare_paths_lose_nothing() {
-    simulate_with_marks(seeds(0..8), "rare_paths_lose_nothing", history, false);
+    simulate_with_marks(seeds(0..8), "rare_paths_lose_nothing", history, Marks::Local);
 }
 
 #[test]
 fn a_faulty_bucket_loses_nothing() {
-    simulate_with_marks(seeds(0..8), "a_faulty_bucket_loses_nothing", history_with_bucket, true);
+    simulate_with_marks(seeds(0..8), "a_faulty_bucket_loses_nothing", history_with_bucket, Marks::Tiered);
+}
+
+#[test]
+fn erased_records_are_gone_and_no_others() {
+    simulate_with_marks(seeds(0..4), "erased_records_are_gone", history_with_erasures, Marks::Erasure);
+}
+
+#[test]
+#[ignore = ".ci/run long"]
+fn more_seeds_with_erasures() {
+    simulate_with_marks(4..40, "erased_records_are_gone", history_with_erasures, Marks::Erasure);
 }
 
 #[test]
@@ -243,10 +288,10 @@ fn simulate_with_marks<F: Future<Output = String>>(
     seeds: std::ops::Range<u64>,
     test: &str,
     history: fn(u64) -> F,
-    has_bucket: bool,
+    marks: Marks,
 ) {
     let result = std::panic::catch_unwind(|| simulate_all(seeds.clone(), test, history));
-    let missed = report_marks(has_bucket);
+    let missed = report_marks(marks);
     assert!(result.is_ok(), "some seeds failed");
     assert!(
         seeds.end - seeds.start < LONG_RUN || missed.is_empty(),
@@ -257,13 +302,13 @@ fn simulate_with_marks<F: Future<Output = String>>(
 #[test]
 #[ignore = ".ci/run long"]
 fn more_seeds_on_rare_paths() {
-    simulate_with_marks(8..60, "rare_paths_lose_nothing", history, false);
+    simulate_with_marks(8..60, "rare_paths_lose_nothing", history, Marks::Local);
 }
 
 #[test]
 #[ignore = ".ci/run long"]
 fn more_seeds_with_a_bucket() {
-    simulate_with_marks(8..40, "a_faulty_bucket_loses_nothing", history_with_bucket, true);
+    simulate_with_marks(8..40, "a_faulty_bucket_loses_nothing", history_with_bucket, Marks::Tiered);
 }
 
 /// A mirror resets its producers at the offset of a producer snapshot, and a replica then restarts.

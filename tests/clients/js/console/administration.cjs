@@ -21,6 +21,22 @@ exports.topicSettings = async ({ page, open, sees, inspect, api }) => {
   await sees(/segment\.ms.*60000/);
 };
 
+exports.eraseRecords = async ({ open, sees, press, type, inspect, api }) => {
+  await api("topics", { name: "people", partitions: 1 });
+  await api("topics/people/records", { records: ["ann", "bob", "ann"].map((key) => ({ key, value: "v" })) });
+  await open("topics/people/partitions");
+  await press("Erase records");
+  await type("Keys", "ann");
+  await press("Preview");
+  await sees("This erases 2 records");
+  await inspect("erase");
+  assert.equal((await api("topics/people/records?offset=start")).records.length, 3);
+
+  await press("Erase 2 records");
+  await sees("Erased 2 records from people.");
+  assert.deepEqual((await api("topics/people/records?offset=start")).records.map(({ key, offset }) => [key, offset]), [["bob", 1]]);
+};
+
 exports.produceToDeletedTopic = async ({ page, open, press, type, api }) => {
   await api("topics", { name: "vanishing" });
   await open("topics/vanishing");

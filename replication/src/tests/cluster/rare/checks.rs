@@ -217,6 +217,7 @@ pub(super) fn check_visible(
         let is_superseded = latest.get(&record.key).map_or(record.key >= KEPT_KEYS, |last| last > offset);
         let is_right = match visible.get(offset) {
             Some(found) => *is_committed && found == record,
+            None if *offset < model.erased_end(topic, record.key) => true,
             None => !is_committed || topic == COMPACTED && is_superseded,
         };
         assert!(

@@ -223,6 +223,7 @@ impl History {
                 let old = self.cluster.snapshot(at);
                 sleep_ms(2000).await;
                 self.cluster.restore_backup(at, &old).await;
+                lock(&self.workload.model).erased_bytes.clear();
             }
             _ => {
                 let topic = self.any_topic();
@@ -237,6 +238,7 @@ impl History {
         let mut model = lock(&self.workload.model);
         model.losses += 1;
         model.acknowledged = Default::default();
+        model.erased_bytes.clear();
     }
 
     /// Lets one replica fall behind, kills the others, and elects the one that is left.

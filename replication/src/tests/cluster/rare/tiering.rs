@@ -49,6 +49,10 @@ impl Tiering {
         lock(&self.bucket.0).manifest(topic).cut.keys().copied().collect()
     }
 
+    pub(super) fn objects(&self) -> Vec<(String, Vec<u8>)> {
+        lock(&self.bucket.0).objects.iter().map(|(key, bytes)| (key.clone(), bytes.to_vec())).collect()
+    }
+
     pub(super) fn end_outage(&self) {
         let mode = &mut lock(&self.bucket.0).mode;
         if *mode != Mode::Flaky {
@@ -228,11 +232,16 @@ impl History {
         let ends = loop {
             match self.flush_and_read().await {
                 Ok(ends) => break ends,
-                Err(error) => assert!(attempts < 40, "seed {}: {error}", self.cluster.seed),
+                Err(error) => assert!(
+                    attempts < if self.erases { 240 } else { 40 },
+                    "seed {}: {error}",
+                    self.cluster.seed
+                ),
             }
             attempts += 1;
             sleep_ms(500).await;
         };
+        self.check_erased_bytes().await;
         self.check_flushed_offsets().await;
         self.check_bucket();
         if self.cluster.seed.is_multiple_of(5) {
@@ -247,6 +256,11 @@ impl History {
 
     async fn flush_and_read(&mut self) -> Result<Vec<i64>, ReplicationError> {
         self.reset().await?;
+        // An erasure may append a marker.
+        if self.is_erasing().await {
+            let erasures = self.cluster.elected().await.metadata().erasures.clone();
+            return Err(ReplicationError::Rejected(format!("an erasure does not end: {erasures:?}")));
+        }
         self.cluster.elected().await.tier().flush_metadata().await?;
         let mut ends = Vec::new();
         for (at, topic) in self.cluster.topics.iter().enumerate() {

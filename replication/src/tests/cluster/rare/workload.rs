@@ -56,9 +56,17 @@ pub(super) struct Model {
     /// The running producers, with their start times.
     pub(super) active: BTreeMap<i64, i64>,
     pub(super) is_stopped: bool,
+    /// For each topic and key, the offset below which its records may be erased.
+    pub(super) erased_below: [BTreeMap<u8, i64>; 2],
+    /// Those of the records whose erasure was confirmed, unless a backup may have brought them back.
+    pub(super) erased_bytes: BTreeSet<Vec<u8>>,
 }
 
 impl Model {
+    pub(super) fn erased_end(&self, topic: usize, key: u8) -> i64 {
+        self.erased_below[topic].get(&key).copied().unwrap_or(0)
+    }
+
     /// Whether nothing can have been lost since `losses` had this value.
     fn is_lossless_since(&self, losses: u32) -> bool {
         self.losses == losses && losses.is_multiple_of(2)

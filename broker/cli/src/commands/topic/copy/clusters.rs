@@ -22,7 +22,7 @@ pub(super) struct ClusterArgs {
     /// Write to this profile's cluster, which may be Kafka 4.0 or later
     #[arg(long, value_name = "NAME", conflicts_with = "url")]
     to_profile: Option<String>,
-    /// The source's schema registry, as http://USER:PASSWORD@HOST:8081 [default: that of its brokers]
+    /// The source's schema registry, as http://USER:PASSWORD@HOST:8081; its variable hides the password [default: that of its brokers]
     #[arg(long, value_name = "URL", conflicts_with = "url")]
     from_registry: Option<Uri>,
     /// The target's schema registry [default: that of its brokers]
