@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use uuid::Uuid;
 
-pub use self::erase::erase;
+pub use self::erase::{Search, erase};
 use crate::{
     LogStoreError, ReplicaId,
     disk::{Access, Disk},

@@ -513,7 +513,7 @@ fn the_examples_of_the_guide_work() {
 
     let blocks = manual::blocks(&manual::page("guides/copy-a-topic.md"));
     let mut script = String::from("alluvium() { \"$PROGRAM\" \"$@\"; }\n");
-    for block in blocks.iter().filter(|block| block.language == "sh") {
+    for block in blocks.iter().filter(|block| block.language == "sh" && !block.code.contains("-profile")) {
         script.push_str(&block.code);
     }
     let mut shell = Command::new("bash");

@@ -27,14 +27,25 @@ fn live(topic: &str) -> BTreeSet<String> {
 
 #[test]
 fn keys_follow_the_partitioner_of_the_topics_records() {
-    run_ok("topic create hashed -p 6");
-    fill("hashed", "--partitioner crc32");
-    let placed = live("hashed");
+    run_ok("topic create by-crc -p 6");
+    fill("by-crc", "--partitioner crc32");
+    let placed = live("by-crc");
 
-    assert!(fill("hashed", "").contains("partitioned with crc32"));
-    assert_eq!(live("hashed"), placed);
-    fill("hashed", "--partitioner murmur2");
-    assert!(live("hashed").len() > placed.len());
+    assert!(fill("by-crc", "").contains("partitioned with crc32"));
+    assert_eq!(live("by-crc"), placed);
+    fill("by-crc", "--partitioner murmur2");
+    assert!(live("by-crc").len() > placed.len());
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn one_key_from_before_added_partitions_does_not_change_the_partitioner() {
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        run_ok(&format!("topic create few-{key} -p 2"));
+        run_ok(&format!("produce few-{key} -k {key} v"));
+        run_ok(&format!("topic add-partitions few-{key} -p 3"));
+        assert_eq!(run_ok(&format!("produce few-{key} -k other v")).stderr, "");
+    }
 }
 
 #[test]

@@ -109,6 +109,14 @@ fn no_earlier_value_returns_in_a_compacted_topic_or_a_key_index() {
     node.ok("topic erase table --where n=2 --yes --wait");
     assert_eq!(listing(&node, "table"), r#"1:bob={"owner":"b"},"#);
 
+    node.ok("topic create owners -p 1 -c cleanup.policy=compact");
+    produce(&node, "owners", r#"a={"id":"042"} b={"id":"42"}"#);
+    let aborted = "{\"key\":\"a\",\"value\":{\"id\":42,\"name\":\"MARKED\"}}\ninvalid\n";
+    assert!(!toolchain::run(&mut node.command("produce owners --jsonl --tx"), aborted).success);
+    node.wait_until_stable("owners");
+    node.ok("topic erase owners --where id=42 --yes --wait");
+    assert_eq!(listing(&node, "owners"), r#"0:a={"id":"042"},"#, "an aborted record has replaced no value");
+
     node.ok("topic create accounts -p 1 -c key.index.enable=true");
     produce(&node, "accounts", "MARKED=100 bob=5 MARKED=-30");
     let of = |key: &str| {
@@ -180,13 +188,17 @@ fn files_that_were_set_aside_are_erased_too() {
     assert!(!marked_files(&aside).is_empty());
 
     // What a repair has kept cannot be read reliably, so the erasure waits for its deletion.
-    let kept = [node.data.join("damaged/1/t-0.log"), node.data.join("wal/0.wal.damaged")];
-    fs::create_dir_all(node.data.join("damaged/1")).unwrap();
+    // The same holds for records that the log lacks, because no search has seen them.
+    let kept = ["damaged/1/t-0.log", "wal/0.wal.damaged", "unclaimed/segments/t-0/00000000000000000099.log"];
+    let kept = kept.map(|name| node.data.join(name));
+    let mut lost = crate::mirrors::batch("MARKED");
+    lost.set_base_offset(99);
     for file in &kept {
-        fs::write(file, "MARKED").unwrap();
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, lost.to_bytes()).unwrap();
     }
     node.ok("topic erase t --key MARKED --yes");
-    for (file, named) in kept.iter().zip(["damaged/1", "0.wal.damaged"]) {
+    for (file, named) in kept.iter().zip(["damaged/1", "0.wal.damaged", "99.log"]) {
         let status = || ok(&node.urls[0], "GET /v1/topics/t/erasure", Value::Null).to_string();
         eventually("the erasure names the file", || status().contains(named));
         fs::remove_file(file).unwrap();

@@ -42,7 +42,7 @@ const NOT_ENOUGH_REPLICAS: i16 = 19;
 const POLICY_VIOLATION: i16 = 44;
 
 /// A batch with a record for each word, which is `VALUE` or `KEY=VALUE`.
-fn batch(words: &str) -> RecordBatch {
+pub(crate) fn batch(words: &str) -> RecordBatch {
     batch_with(BatchBuilder::default(), words)
 }
 

@@ -100,6 +100,24 @@ fn a_copy_within_a_cluster_registers_the_subject_of_a_validating_target() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn a_copy_leaves_the_targets_latest_version_and_integer_keys_alone() {
+    let (here, there) = two_clusters();
+    let id = register(&here.http, "orders-value", &avro(&["cents:long"]));
+    let latest = register(&there.http, "orders-value", &avro(&["cents:long", "tip"]));
+    // This is the number 25,201,001. It is also the ID, and an order.
+    let key = alluvium_formats::records::json::encode_base64(&framed(id, &[0x80, 0x89, 0x69]));
+    let line = json!({"key": {"base64": key}, "value": {"cents": 5}}).to_string();
+    run_ok(&here.bootstrap, "produce orders --jsonl --schema latest", &line);
+
+    let home = home_with(&[("there", &there.bootstrap)]);
+    home.run(&format!("alluvium topic copy orders orders -B {} --to-profile there", here.bootstrap)).exits(0);
+    assert_eq!(get(&there.http, "subjects/orders-value/versions/latest")["id"], latest);
+    assert_eq!(decoded(&there, "orders"), r#"{"cents":5}"#);
+    assert_eq!(run_ok(&there.bootstrap, "consume orders -o start -e -f %k{hex}", ""), "0000000001808969");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn keys_with_new_ids_are_partitioned_anew_and_binary_data_stays() {
     let (here, there) = two_clusters();
     for broker in [&here, &there] {

@@ -20,9 +20,10 @@ use crate::{
     mirrors::site::Site,
     support::{
         cluster::StopMode,
+        http::ok,
         machine::heavy_test,
         toolchain::{self, run_checked},
-        wait::eventually,
+        wait::{eventually, wait_for},
     },
 };
 
@@ -165,6 +166,38 @@ fn java_librdkafka_and_kafka_go_read_all_other_records() {
         let values = read.lines().filter(|line| !line.starts_with('\0'));
         assert_eq!(Vec::from_iter(values), Vec::from_iter(expected.lines()), "{client:?}");
     }
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn an_erasure_waits_for_the_purge_of_an_earlier_topic_with_its_name() {
+    let tiered = Tiered::one_node(&[]);
+    wait_for_archive(&tiered);
+    tiered.ok("topic create t -p 1");
+    produce(&tiered, "t", "MARKED-1=earlier");
+    tiered.ok("topic delete t --yes");
+    tiered.ok("topic create t -p 1");
+
+    tiered.ok(&format!("{ERASE} --yes"));
+    let id = wait_for(|| {
+        let status = ok(&tiered.urls[0], "GET /v1/topics/t/erasure", serde_json::Value::Null);
+        let (_, id) = status["unfinished"][0]["waits_for"].as_str()?.split_once("--purge --id ")?;
+        Some(id.trim_end_matches('\'').to_owned())
+    });
+    tiered.ok(&format!("topic delete t --purge --id {id} --yes"));
+    tiered.ok("topic erase t --wait");
+    assert_no_trace(&tiered.bucket);
+    assert_no_trace(&tiered.data(0));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_clone_cannot_erase_what_it_reads_from_the_originals_bucket() {
+    let tiered = Tiered::one_node(&[]);
+    tiered.create_released("t", 10, 10);
+    tiered.ok("tier flush");
+    let refused = start_clone(&tiered, "clone").run(&format!("{ERASE} --yes"));
+    assert!(!refused.success && refused.stderr.contains("bucket of another cluster"), "{}", refused.stderr);
 }
 
 #[test]

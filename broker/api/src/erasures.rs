@@ -82,7 +82,8 @@ pub struct ErasureStatus {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnfinishedErasure {
-    pub partition: i32,
+    /// Null for an earlier topic of the same name, which the bucket keeps for an undelete.
+    pub partition: Option<i32>,
     #[cfg_attr(feature = "openapi", schema(example = "the replica on node 3, which is down"))]
     pub waits_for: String,
 }

@@ -24,6 +24,8 @@ const SAMPLE_OFFSETS: i64 = 100;
 const SAMPLE_PARTITIONS: usize = 32;
 /// A partitioner fits if it explains this percentage of the sample.
 const MIN_FIT_PERCENT: usize = 90;
+/// A sample with fewer ways to fall into the partitions may fit by chance.
+const MIN_ARRANGEMENTS: u64 = 128;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
@@ -46,20 +48,20 @@ impl Partitioner {
     }
 
     /// The partitioners that put a topic's newest keys where they are: all of them if it has no keys. Judges by what
-    /// it has read after `patience`.
+    /// it has read after `patience`; `None` if that is nothing.
     pub async fn fitting(
         client: &Arc<Client>,
         topic: &Arc<str>,
         partition_count: i32,
         patience: Duration,
-    ) -> Result<Vec<Self>, Failure> {
+    ) -> Result<Option<Vec<Self>>, Failure> {
         let mut sample = BTreeSet::new();
-        if let Ok(Err(failure)) =
-            timeout(patience, read_sample(client, topic, partition_count, &mut sample)).await
-        {
-            return Err(failure);
+        match timeout(patience, read_sample(client, topic, partition_count, &mut sample)).await {
+            Ok(read) => read?,
+            Err(_) if sample.is_empty() => return Ok(None),
+            Err(_) => {}
         }
-        Ok(fitting(&sample, partition_count))
+        Ok(Some(fitting(&sample, partition_count)))
     }
 }
 
@@ -79,8 +81,8 @@ struct Placement {
     partition: i32,
 }
 
-/// If no partitioner fits with `count` partitions, some keys may date from before partitions were added, so each smaller
-/// count is tried as well.
+/// Some keys may date from before partitions were added, so each smaller count is tried as well, unless a partitioner
+/// clearly fits with `count` partitions.
 fn fitting(sample: &BTreeSet<Placement>, count: i32) -> Vec<Partitioner> {
     let fits = |partitioner: Partitioner, earlier_count: i32| {
         let is_explained = |placement: &&Placement| {
@@ -91,10 +93,11 @@ fn fitting(sample: &BTreeSet<Placement>, count: i32) -> Vec<Partitioner> {
     };
 
     let mut fitting = Partitioner::value_variants().to_vec();
-    if fitting.iter().any(|partitioner| fits(*partitioner, count)) {
+    let arrangements = u64::from(count.unsigned_abs()).saturating_pow(sample.len().min(64) as u32);
+    if arrangements >= MIN_ARRANGEMENTS && fitting.iter().any(|partitioner| fits(*partitioner, count)) {
         fitting.retain(|partitioner| fits(*partitioner, count));
     } else {
-        fitting.retain(|partitioner| (1..count).any(|earlier_count| fits(*partitioner, earlier_count)));
+        fitting.retain(|partitioner| (1..=count).any(|earlier_count| fits(*partitioner, earlier_count)));
     }
     fitting
 }

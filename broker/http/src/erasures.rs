@@ -31,7 +31,7 @@ async fn search_for_erasure(user: User, Sent(request): Sent<EraseRequest>) -> Re
     let reads_content = !headers.is_empty() || !fields.is_empty();
     let conditions = SearchRequest { headers, fields, ..SearchRequest::default() };
     let matcher = matcher_of(&conditions, user.broker.clock.now_ms())
-        .and_then(|matcher| with_keys(matcher, keys, base64))
+        .and_then(|matcher| with_keys(matcher.with_exact_strings(), keys, base64))
         .map_err(ServiceError::invalid)?;
 
     let selection =

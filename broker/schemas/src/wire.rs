@@ -74,7 +74,7 @@ impl<'a> Parts<'a> {
         Self { data: [key, value], headers }
     }
 
-    pub(crate) fn data(&self, part: Part) -> Option<&'a [u8]> {
+    pub fn data(&self, part: Part) -> Option<&'a [u8]> {
         self.data[part as usize]
     }
 

@@ -719,14 +719,18 @@ fn restore_rescued(
 }
 
 /// A folder or a WAL file that a repair has moved aside, if there is any.
-pub fn kept_by_repair(disk: &dyn Disk, data: &Path, wal: &Path) -> Option<PathBuf> {
-    let paths_in =
-        |dir: PathBuf| disk.list(&dir).into_iter().flatten().map(move |entry| dir.join(entry.name));
-    let mut backups =
-        paths_in(data.join(DAMAGED)).filter(|dir| disk.list(dir).is_ok_and(|files| !files.is_empty()));
-    backups
-        .next()
-        .or_else(|| paths_in(wal.to_owned()).find(|path| path.extension() == Some(DAMAGED.as_ref())))
+pub fn kept_by_repair(disk: &dyn Disk, data: &Path, wal: &Path) -> Result<Option<PathBuf>, LogStoreError> {
+    let paths_in = |dir: &Path| match disk.list(dir) {
+        Ok(entries) => Ok(entries.into_iter().map(|entry| dir.join(entry.name)).collect()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(LogStoreError::io("list", dir)(error)),
+    };
+    for backup in paths_in(&data.join(DAMAGED))? {
+        if !paths_in(&backup)?.is_empty() {
+            return Ok(Some(backup));
+        }
+    }
+    Ok(paths_in(wal)?.into_iter().find(|path| path.extension() == Some(DAMAGED.as_ref())))
 }
 
 /// Makes a new folder for the files that this repair moves aside.

@@ -18,17 +18,36 @@ use crate::{
     recovery::spill,
 };
 
+/// What to erase from quarantined batches.
+#[derive(Clone, Copy)]
+pub struct Search<'a> {
+    pub erasure: &'a Erasure,
+    /// Whether a batch is also in the log that was searched. The offsets say nothing about another batch.
+    pub has_seen: &'a dyn Fn(&BatchHeader) -> bool,
+}
+
+impl Search<'_> {
+    /// Like [`Erasure::apply`].
+    fn apply(self, batch: &RecordBatch) -> Result<Option<RecordBatch>, String> {
+        let header = batch.header();
+        if header.record_count > 0 && !header.is_control() && !(self.has_seen)(&header) {
+            return Err("it has records that the partition's log lacks, so they were not searched".to_owned());
+        }
+        self.erasure.apply(batch).map_err(|error| error.to_string())
+    }
+}
+
 /// Rewrites the quarantined files of a partition that have erased records. `directory` is the name of the partition's
 /// own directory.
 ///
 /// # Errors
-/// I/O errors, or [`LogStoreError::Corrupt`] for a file whose records cannot be told apart.
+/// I/O errors, or [`LogStoreError::Corrupt`] for a file whose records cannot be told apart, or were not searched.
 pub fn erase(
     disk: &dyn Disk,
     data: &Path,
     topic_id: Uuid,
     directory: &str,
-    erasure: &Erasure,
+    search: Search<'_>,
 ) -> Result<(), LogStoreError> {
     let folder = data.join(UNCLAIMED);
     for name in names(disk, data) {
@@ -49,15 +68,15 @@ pub fn erase(
             continue;
         }
 
-        erase_directory(disk, &dir, erasure)?;
+        erase_directory(disk, &dir, search)?;
         if let Some(replica) = replica {
-            erase_rescued(disk, &folder, replica, erasure)?;
+            erase_rescued(disk, &folder, replica, search)?;
         }
     }
 
     let strays = folder.join(SEGMENTS).join(directory);
     if exists(disk, &strays)? {
-        erase_directory(disk, &strays, erasure)?;
+        erase_directory(disk, &strays, search)?;
     }
     Ok(())
 }
@@ -72,23 +91,23 @@ fn exists(disk: &dyn Disk, path: &Path) -> Result<bool, LogStoreError> {
     disk.exists(path).map_err(LogStoreError::io("look for", path))
 }
 
-fn erase_directory(disk: &dyn Disk, dir: &Path, erasure: &Erasure) -> Result<(), LogStoreError> {
+fn erase_directory(disk: &dyn Disk, dir: &Path, search: Search<'_>) -> Result<(), LogStoreError> {
     for entry in disk.list(dir).map_err(LogStoreError::io("list", dir))? {
         let name = entry.name.to_string_lossy();
         let path = dir.join(&entry.name);
         if name.ends_with(".tmp") || matches!(parse_name(&name), Some((_, "keys"))) {
             remove_file(disk, &path)?;
         } else if name.split('.').nth(1) == Some("log") {
-            erase_segment(disk, path, erasure)?;
+            erase_segment(disk, path, search)?;
         }
     }
     disk.sync_dir(dir).map_err(LogStoreError::io("sync", dir))
 }
 
-fn erase_segment(disk: &dyn Disk, path: PathBuf, erasure: &Erasure) -> Result<(), LogStoreError> {
+fn erase_segment(disk: &dyn Disk, path: PathBuf, search: Search<'_>) -> Result<(), LogStoreError> {
     let file = disk.open(&path, Access::Read).map_err(LogStoreError::io("open", &path))?;
     let mut has_erased = false;
-    each_batch(&*file, &path, erasure, &mut |_, is_changed| {
+    each_batch(&*file, &path, search, &mut |_, is_changed| {
         has_erased |= is_changed;
         Ok(())
     })?;
@@ -99,7 +118,7 @@ fn erase_segment(disk: &dyn Disk, path: PathBuf, erasure: &Erasure) -> Result<()
     let temporary = temporary_name(&path);
     let copy = disk.open(&temporary, Access::Replace).map_err(LogStoreError::io("open", &temporary))?;
     let mut position = 0;
-    each_batch(&*file, &path, erasure, &mut |batch, _| {
+    each_batch(&*file, &path, search, &mut |batch, _| {
         let parts = [IoSlice::new(&batch.head), IoSlice::new(&batch.records)];
         copy.write_all_at(&parts, position).map_err(LogStoreError::io("write", &temporary))?;
         position += batch.size() as u64;
@@ -118,7 +137,7 @@ fn erase_segment(disk: &dyn Disk, path: PathBuf, erasure: &Erasure) -> Result<()
 fn each_batch(
     file: &dyn DiskFile,
     path: &Path,
-    erasure: &Erasure,
+    search: Search<'_>,
     visit: &mut dyn FnMut(&RecordBatch, bool) -> Result<(), LogStoreError>,
 ) -> Result<(), LogStoreError> {
     let len = file.len().map_err(LogStoreError::io("measure", path))?;
@@ -137,7 +156,7 @@ fn each_batch(
         file.read_exact_at(&mut records, position + HEADER_BYTES as u64)
             .map_err(LogStoreError::io("read", path))?;
         let batch = RecordBatch { head, records: Bytes::from(records) };
-        let rest = erasure.apply(&batch).map_err(|error| corrupt(error.to_string()))?;
+        let rest = search.apply(&batch).map_err(corrupt)?;
         visit(rest.as_ref().unwrap_or(&batch), rest.is_some())?;
         position = end;
     }
@@ -148,7 +167,7 @@ fn erase_rescued(
     disk: &dyn Disk,
     folder: &Path,
     replica: ReplicaId,
-    erasure: &Erasure,
+    search: Search<'_>,
 ) -> Result<(), LogStoreError> {
     let path = spill::path(folder, replica);
     if !exists(disk, &path)? {
@@ -160,7 +179,7 @@ fn erase_rescued(
         let WalRecord::Batch { batch, position, .. } = record else { continue };
         let corrupt =
             |reason: String| LogStoreError::Corrupt { path: path.clone(), position: *position, reason };
-        if let Some(rest) = erasure.apply(batch).map_err(|error| corrupt(error.to_string()))? {
+        if let Some(rest) = search.apply(batch).map_err(corrupt)? {
             *batch = rest;
         }
     }

@@ -58,6 +58,9 @@ impl RollMarkers {
         for task in tasks {
             let (Some(topic), Some(partition)) = (&task.topic, &task.partition) else { continue };
             let Ok(offsets) = partition.offsets() else { continue };
+            if !task.unfinished.erasure.overlaps(&(0..i64::MAX)) {
+                continue;
+            }
             // The replica must hide the records first: what follows the log counts them again at the marker.
             let begun = task.unfinished.progress.begun;
             if partition.hidden().is_none_or(|hidden| hidden.begun != begun) {
@@ -132,6 +135,10 @@ async fn rewrite(partition: &Arc<Partition>, begun: i64) -> Result<Option<Erased
         log.roll();
         return Err(ReplicationError::Rejected(IDLE_MIRROR.to_owned()));
     }
+
+    // In a compacted log, the erasure removes superseded values as a compaction does, which must not overlap an upload.
+    let no_upload = log.config().cleanup_policy.compact.then(|| partition.remote.try_lock_cleaning());
+    let Ok(_no_upload) = no_upload.transpose() else { return Ok(None) };
 
     let partition = Arc::clone(partition);
     let erased = tasks::spawn_blocking(move || partition.erase_segments(&hidden)).await;

@@ -4,9 +4,17 @@
 //!  removed replicas are gone -> `unclaimed/` is rewritten -> checkpoint -> the WAL is zeroed -> downloads are dropped
 //! ```
 
-use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
-use log_store::{LogStoreError, coverage, disk::Disk, repair::doctor::kept_by_repair, unclaimed};
+use log_store::{
+    BatchHeader, LogStoreError, coverage, disk::Disk, repair::doctor::kept_by_repair, unclaimed,
+};
 use tokio::sync::oneshot;
 
 use super::{Eraser, Task};
@@ -72,7 +80,7 @@ impl Sweep {
             self.running = begin(eraser, versions).await;
         }
         if let Some(running) = &self.running {
-            match clear_wal_and_caches(eraser, running.round).await {
+            match clear_wal_and_caches(eraser, tasks, running.round).await {
                 Ok(true) => {
                     self.finished.extend(self.running.take().into_iter().flat_map(|running| running.versions))
                 }
@@ -102,6 +110,29 @@ async fn begin(eraser: &Eraser, versions: Versions) -> Option<Running> {
     Some(Running { versions, round })
 }
 
+fn wal_directory(eraser: &Eraser) -> PathBuf {
+    let options = &eraser.context.options;
+    options.wal_dir.clone().unwrap_or_else(|| options.data_dir.join("wal"))
+}
+
+fn directory_name(task: &Task) -> String {
+    format!("{}-{}", task.unfinished.progress.topic, task.key.partition)
+}
+
+/// Keeps a power cut from bringing back the files that were deleted.
+async fn sync_directories(eraser: &Eraser, tasks: &[Task]) -> Result<(), ReplicationError> {
+    let disk = Arc::clone(&eraser.context.options.disk);
+    let data = &eraser.context.options.data_dir;
+    let mut directories = vec![wal_directory(eraser), data.clone(), data.join(unclaimed::UNCLAIMED)];
+    directories.extend(tasks.iter().map(|task| data.join(directory_name(task))));
+    let sync = move || {
+        let mut failures = directories.iter().filter_map(|directory| disk.sync_dir(directory).err());
+        let failure = failures.find(|error| error.kind() != ErrorKind::NotFound);
+        failure.map_or(Ok(()), |error| Err(ReplicationError::Storage(error.to_string())))
+    };
+    tasks::spawn_blocking(sync).await.map_err(|_| ReplicationError::Stopping)?
+}
+
 /// Returns `false` while a removed replica of the partition has files in the data directory.
 async fn clear_directories(eraser: &Eraser, task: &Task) -> Result<bool, ReplicationError> {
     let progress = &task.unfinished.progress;
@@ -109,25 +140,29 @@ async fn clear_directories(eraser: &Eraser, task: &Task) -> Result<bool, Replica
         Some(partition) if !progress.erased_replicas.contains(&partition.replica()) => return Ok(false),
         partition => partition.is_some(),
     };
-    let directory = format!("{}-{}", progress.topic, task.key.partition);
+    let directory = directory_name(task);
     // Another topic may have taken the name of a deleted one.
     let may_exist = has_replica || task.topic.is_none();
 
     let disk = Arc::clone(&eraser.context.options.disk);
     let data = eraser.context.options.data_dir.clone();
-    let wal = eraser.context.options.wal_dir.clone().unwrap_or_else(|| data.join("wal"));
+    let wal = wal_directory(eraser);
     let unfinished = Arc::clone(&task.unfinished);
+    let partition = task.partition.clone();
     let clear = move || {
         if is_removing(&*disk, &data, (!may_exist).then_some(&directory))? {
             return Ok(false);
         }
-        if let Some(kept) = kept_by_repair(&*disk, &data, &wal) {
+        if let Some(kept) = kept_by_repair(&*disk, &data, &wal)? {
             let path = kept.display();
             return Err(ReplicationError::Rejected(format!(
                 "remove {path}, where a repair may have kept erased records"
             )));
         }
-        match unclaimed::erase(&*disk, &data, unfinished.progress.topic_id, &directory, &unfinished.erasure) {
+        let has_seen =
+            |header: &BatchHeader| partition.as_ref().is_some_and(|partition| partition.has_or_had(header));
+        let search = unclaimed::Search { erasure: &unfinished.erasure, has_seen: &has_seen };
+        match unclaimed::erase(&*disk, &data, unfinished.progress.topic_id, &directory, search) {
             Ok(()) => Ok(true),
             Err(error @ LogStoreError::Corrupt { .. }) => Err(ReplicationError::Rejected(format!(
                 "remove this file, which may have erased records: {error}"
@@ -149,7 +184,7 @@ fn is_removing(disk: &dyn Disk, data: &Path, unwanted: Option<&String>) -> Resul
 }
 
 /// Returns whether it has finished.
-async fn clear_wal_and_caches(eraser: &Eraser, round: u64) -> Result<bool, ReplicationError> {
+async fn clear_wal_and_caches(eraser: &Eraser, tasks: &[Task], round: u64) -> Result<bool, ReplicationError> {
     let context = &eraser.context;
     for _ in 0..CHUNKS_PER_ROUND {
         let flusher = Arc::clone(&context.flusher);
@@ -165,6 +200,7 @@ async fn clear_wal_and_caches(eraser: &Eraser, round: u64) -> Result<bool, Repli
                 let (sender, unlinked) = oneshot::channel();
                 context.flusher.files().add(Job::Run(Box::new(move |_| drop(sender))));
                 let _: Result<(), _> = unlinked.await;
+                sync_directories(eraser, tasks).await?;
 
                 if let Some(store) = &context.replicas.store {
                     store.blocks.clear();

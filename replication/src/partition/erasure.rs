@@ -11,7 +11,7 @@ use std::{
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use log_store::{
-    LogSlice, LogStoreError, coverage,
+    BatchHeader, LogSlice, LogStoreError, coverage,
     erasure::Erasure,
     log::{Erased, Waiting},
 };
@@ -123,12 +123,28 @@ impl Partition {
         hidden.map_or(0, |hidden| hidden.begun.unsigned_abs() + 1)
     }
 
-    /// Whether this replica has applied all entries that can have one of the erased records.
+    /// Whether this replica has applied all entries that can have one of the erased records, and the ends of their
+    /// transactions. An emptied batch opens no transaction.
     pub(crate) fn has_applied(&self, erasure: &Erasure) -> bool {
         let marks = lock(&self.marks);
         // After an unclean election or a restore, the log may end before the offsets.
         let term = marks.applied.map_or(0, |applied| applied.term);
-        erasure.parts.iter().all(|part| marks.high_watermark >= part.end() || term > part.leader_epoch.term())
+        erasure.parts.iter().all(|part| {
+            let has_entries = marks.high_watermark >= part.end() || term > part.leader_epoch.term();
+            has_entries && marks.last_stable() >= part.end().min(marks.high_watermark)
+        })
+    }
+
+    /// Whether a batch from another file is one of this log's, or lies before its start.
+    pub(crate) fn has_or_had(&self, header: &BatchHeader) -> bool {
+        let log = self.log();
+        let marks = lock(&self.marks);
+        let terms = marks.all_terms(&log);
+        let term = terms.iter().rfind(|term| term.start_offset < header.next_offset());
+        let is_removed = header.next_offset() <= marks.deleted_to;
+        is_removed
+            || header.next_offset() <= marks.high_watermark
+                && term.is_some_and(|term| term.term == header.leader_epoch().term())
     }
 
     /// Rewrites the segments that have erased records. Blocks.

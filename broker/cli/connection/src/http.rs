@@ -132,9 +132,14 @@ impl Api {
     }
 
     /// A schema registry of any vendor. It gets only the credentials in its URL.
-    pub fn of_registry(context: &Context, url: &Uri) -> Result<Self, Failure> {
+    pub fn of_registry(context: &Context, url: &str) -> Result<Self, Failure> {
+        // The error does not quote the URL, which may have a password.
+        let url: Uri = url.parse().unwrap_or_default();
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
-            return Err(Failure::usage("URL", "a registry needs a URL such as http://registry:8081"));
+            return Err(Failure::usage(
+                "URL",
+                "a registry needs a percent-encoded URL such as http://registry:8081",
+            ));
         };
         let (pair, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
         let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();

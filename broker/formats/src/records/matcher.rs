@@ -157,6 +157,15 @@ impl Matcher {
         Ok(self)
     }
 
+    /// Lets a stored string equal a number only if it is spelt alike, because the IDs "042" and "42" differ. Applies to
+    /// the comparisons that have been added.
+    pub fn with_exact_strings(mut self) -> Self {
+        for comparison in self.fields.iter_mut().flatten().flatten() {
+            comparison.has_exact_strings = true;
+        }
+        self
+    }
+
     /// Requires `text` to hold as in `with_text`, `with_field` or `with_header`. `id=7` can be meant in each way.
     pub fn with_anywhere(self, text: &str) -> Self {
         let anywhere = Anywhere {

@@ -11,7 +11,7 @@ const POLL_MS = 500;
 
 /** @param {string} topic @param {Record<string, string>} values @returns {Promise<Api["ErasureSearch"]>} */
 async function find(topic, { keys = "", comparison, undecided }) {
-  const body = { topics: [topic], keys: keys.split(/\r?\n/).filter(Boolean), fields: comparison ? [comparison] : [], keep_undecided: Boolean(undecided) };
+  const body = { topics: [topic], keys: keys.split("\n").map((key) => key.trim()).filter(Boolean), fields: comparison ? [comparison] : [], keep_undecided: Boolean(undecided) };
   let search = await read("erasures", { method: "POST", body });
   while (search.state === "searching") search = await read(path`erasures/${search.id}`);
   return search;

@@ -25,5 +25,6 @@ pub fn register(broker: &mut Broker) {
     rpc::register::<calls::StoreOffsets>(broker);
     rpc::register::<searches::PollSearch>(broker);
     rpc::register::<searches::ConfirmSearch>(broker);
+    rpc::register::<calls::HideErased>(broker);
     rpc::register::<unreached::PullCopiers>(broker);
 }

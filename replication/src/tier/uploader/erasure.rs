@@ -138,7 +138,9 @@ impl PartitionUploader {
         let offsets = self.offsets()?;
         let stable = offsets.last_stable;
         if stable < session.stored.manifest.end {
-            return Ok(());
+            return Err(ReplicationError::Rejected(
+                "the bucket is ahead of the last stable offset".to_owned(),
+            ));
         }
         let whole_log = PlannedUpload {
             log_start: offsets.log_start,

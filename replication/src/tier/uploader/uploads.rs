@@ -76,8 +76,8 @@ impl PartitionUploader {
         let _no_compaction = self.partition.remote.lock_cleaning().await;
         let begun = Instant::now();
         let log = self.partition.log();
-        if log.cleaned_upto() > upload.stable {
-            // A compaction has ended meanwhile. The records that replace those it removed may lie beyond `upload.stable`,
+        if log.cleaned_upto() > upload.stable || self.partition.hidden().is_some() {
+            // A compaction or an erasure has ended meanwhile. The records that replace those it removed may lie beyond `upload.stable`,
             // and must be uploaded too.
             upload.stable = self.offsets()?.last_stable;
         }

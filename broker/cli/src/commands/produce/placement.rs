@@ -78,12 +78,16 @@ impl<'a> Placement<'a> {
             return Ok(Partitioner::default());
         }
 
-        match Partitioner::fitting(&self.client, topic, partition_count, SAMPLE_TIME).await?[..] {
-            [Partitioner::Crc32] => {
+        match Partitioner::fitting(&self.client, topic, partition_count, SAMPLE_TIME).await?.as_deref() {
+            Some([Partitioner::Crc32]) => {
                 note(format!("the records are partitioned with crc32, like the newest records of '{topic}'"));
                 return Ok(Partitioner::Crc32);
             }
-            [] => warn(format!(
+            None => warn(format!(
+                "the newest keys of '{topic}' cannot be read in time, so murmur2 is assumed; librdkafka's producers need \
+                 --partitioner crc32"
+            )),
+            Some([]) => warn(format!(
                 "the newest keys of '{topic}' fit neither murmur2 nor crc32, so murmur2 may send a key to another \
                  partition than its earlier records"
             )),

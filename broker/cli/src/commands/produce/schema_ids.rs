@@ -1,7 +1,7 @@
 //! Keeps `produce` from storing a schema ID that means another schema here than where the record comes from.
 //!
 //! An export has the GUID of each record's schema, so its ID is replaced with this registry's. Other input has only the
-//! ID, which must not belong to another topic if this one has a subject.
+//! ID, which must not belong to another topic.
 
 use alluvium_cli_connection::context::Context;
 use alluvium_cli_terminal::notice::warn;
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::ProduceArgs;
 use crate::commands::schema::{
-    ids::{Location, SchemaIds, find},
+    ids::{Location, SchemaIds, SubjectVersion, find},
     registry::versions_path,
 };
 
@@ -49,7 +49,9 @@ impl<'a> SchemaCheck<'a> {
                     };
                     rename_schema(record, part, schema.id, schema.guid);
                 }
-                (Exported::Plain, Some(key @ SchemaKey::Id(_))) => self.check_bare(part, key).await?,
+                (Exported::Plain, Some(key @ SchemaKey::Id(_))) => {
+                    self.check_bare(Parts::from(&*record), part, key).await?
+                }
                 _ => {}
             }
         }
@@ -77,21 +79,20 @@ impl<'a> SchemaCheck<'a> {
         )))
     }
 
-    async fn check_bare(&mut self, part: Part, key: SchemaKey) -> Result<(), Failure> {
+    async fn check_bare(&mut self, record: Parts<'_>, part: Part, key: SchemaKey) -> Result<(), Failure> {
         let topic = &self.arguments.topic;
         let schema = self.ids.look_up(key).await?;
-        let subjects = schema.iter().flat_map(|schema| &schema.versions).map(|version| &version.subject);
-        // A subject that is named after a record type serves any topic.
-        let is_of_topic = |subject: &&String| subject.ends_with("-key") || subject.ends_with("-value");
+        let versions = schema.as_ref().map_or(&[][..], |schema| &schema.versions);
         if schema.as_ref().is_some_and(|schema| schema.version_for(topic, part).is_some())
-            || subjects.clone().any(|subject| !is_of_topic(&subject))
+            || versions.iter().any(SubjectVersion::is_of_record_type)
         {
             return Ok(());
         }
 
-        let has_subject = self.has_subject(part).await?;
+        // Without either sign, the part may be binary data that only begins like an ID.
+        let is_encoded = self.has_subject(part).await? || self.ids.schema_of(topic, record, part).is_some();
         let lacks = || format!("the {} names {key}, which {} lacks", part.name(), part.subject_of(topic));
-        match (subjects.clone().next(), has_subject) {
+        match (versions.first().map(|version| &version.subject), is_encoded) {
             (Some(other), true) => return Err(refusal(format!("{}; here that ID means {other}", lacks()))),
             (None, false) => {}
             _ if std::mem::replace(&mut self.has_warned, true) => {}

@@ -1,6 +1,11 @@
 //! Finds out what the schema IDs in records mean in one registry, for the commands that move records between registries.
 
-use std::{collections::HashMap, rc::Rc, sync::Arc};
+use std::{
+    collections::HashMap,
+    rc::Rc,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use alluvium_cli_connection::{
     context::Context,
@@ -13,17 +18,18 @@ use alluvium_schemas::{
     Decoder, JsonStyle,
     wire::{Part, Parts, SchemaKey},
 };
-use hyper::Uri;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 use uuid::Uuid;
 
 use super::{codecs::parse, registry::get};
 
-/// Binary data can begin like a schema ID, each record with another. After this many that are not registered, only IDs
-/// below `LARGE_ID` are looked up.
-const MAX_MISSES: usize = 64;
-const LARGE_ID: i32 = 1 << 24;
+/// Binary data can begin like a schema ID, each record with another. After this many that are not registered, IDs are
+/// first compared with the registry's highest one, which is asked for at this interval.
+const MAX_MISSES: usize = 32;
+const HIGHEST_ID_INTERVAL: Duration = Duration::from_secs(2);
+/// Many 64-bit integers look like a schema ID and three bytes that the schema decodes.
+const INTEGER_BYTES: usize = 8;
 const MAX_REMEMBERED: usize = 100_000;
 
 /// Where a command finds a cluster's schema registry.
@@ -32,7 +38,7 @@ pub(crate) struct Location<'a> {
     pub(crate) context: &'a Context,
     pub(crate) urls: &'a UrlArgs,
     /// A registry that is apart from the brokers.
-    pub(crate) separate: Option<&'a Uri>,
+    pub(crate) separate: Option<&'a str>,
 }
 
 impl<'a> Location<'a> {
@@ -64,6 +70,13 @@ pub(crate) struct SubjectVersion {
     pub(crate) version: i32,
 }
 
+impl SubjectVersion {
+    /// Whether the subject is named after a record type, and so serves keys and values of any topic.
+    pub(crate) fn is_of_record_type(&self) -> bool {
+        !self.subject.ends_with("-key") && !self.subject.ends_with("-value")
+    }
+}
+
 impl Registered {
     /// Its version in the subject of a topic's keys or values.
     pub(crate) fn version_for(&self, topic: &str, part: Part) -> Option<&SubjectVersion> {
@@ -80,6 +93,7 @@ pub(crate) struct SchemaIds<'a> {
     api: Option<Option<Rc<Api>>>,
     found: HashMap<SchemaKey, Option<Arc<Registered>>>,
     misses: usize,
+    highest_id: Option<(i32, Instant)>,
     decoder: Decoder,
 }
 
@@ -90,6 +104,7 @@ impl<'a> SchemaIds<'a> {
             api: None,
             found: HashMap::new(),
             misses: 0,
+            highest_id: None,
             decoder: Decoder::new(JsonStyle::Plain),
         }
     }
@@ -124,11 +139,18 @@ impl<'a> SchemaIds<'a> {
         if let Some(known) = self.found.get(&key) {
             return Ok(known.clone());
         }
-        if self.misses >= MAX_MISSES && matches!(key, SchemaKey::Id(LARGE_ID..)) {
-            return Ok(None);
+        let Some(api) = self.api().await? else { return Ok(None) };
+        if let SchemaKey::Id(id) = key
+            && self.misses >= MAX_MISSES
+        {
+            if self.highest_id.is_none_or(|(_, asked)| asked.elapsed() >= HIGHEST_ID_INTERVAL) {
+                self.highest_id = Some((highest_id(&api).await?, Instant::now()));
+            }
+            if self.highest_id.is_some_and(|(highest, _)| id > highest) {
+                return Ok(None);
+            }
         }
 
-        let Some(api) = self.api().await? else { return Ok(None) };
         let found = fetch(&api, key).await?.map(Arc::new);
         match &found {
             Some(schema) => self.decoder.insert(key, parse(&api, schema.document.clone()).await?),
@@ -139,13 +161,30 @@ impl<'a> SchemaIds<'a> {
     }
 
     /// The schema with which a part of a record in `topic` is encoded. Binary data can begin like a schema ID, so the
-    /// schema must be in the topic's subject, or decode the data.
+    /// schema must be in the topic's subject. Otherwise it must decode the data, and belong to a record type or, as with
+    /// dead letters, to another topic's values.
     pub(crate) fn schema_of(&self, topic: &str, record: Parts<'_>, part: Part) -> Option<Arc<Registered>> {
         let schema = self.found.get(&record.schema_key(part)?)?.as_ref()?;
+        let may_serve = |version: &SubjectVersion| {
+            version.is_of_record_type() || (part == Part::Value && version.subject.ends_with("-value"))
+        };
         let is_its_schema = schema.version_for(topic, part).is_some()
-            || self.decoder.decode(record).0[part as usize].is_some();
+            || (schema.versions.iter().any(may_serve)
+                && record.data(part)?.len() != INTEGER_BYTES
+                && self.decoder.decode(record).0[part as usize].is_some());
         is_its_schema.then(|| Arc::clone(schema))
     }
+}
+
+/// 0 if the user sees no schema.
+async fn highest_id(api: &Api) -> Result<i32, Failure> {
+    let Some(listed) = find::<Value>(api, "schemas?limit=1&deleted=true".to_owned()).await? else {
+        return Ok(i32::MAX);
+    };
+    let Some(any) = listed[0]["id"].as_i64() else { return Ok(0) };
+    let described =
+        find::<Value>(api, format!("schemas/ids/{any}?fetchMaxId=true")).await?.unwrap_or_default();
+    Ok(i32::deserialize(&described["maxId"]).unwrap_or(i32::MAX))
 }
 
 async fn fetch(api: &Api, key: SchemaKey) -> Result<Option<Registered>, Failure> {

@@ -205,11 +205,14 @@ async fn wait(api: &Api, topics: &[Arc<str>], timeout: Option<Duration>) -> Resu
 fn describe(topic: &str, status: &ErasureStatus) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for unfinished in &status.unfinished {
-        *counts.entry(&unfinished.waits_for).or_default() += 1;
+        *counts.entry(&unfinished.waits_for).or_default() += usize::from(unfinished.partition.is_some());
     }
     let parts: Vec<_> = counts
         .iter()
-        .map(|(what, count)| format!("{what}, for {} of {topic}", count_of(*count, "partition")))
+        .map(|(what, count)| match count {
+            0 => (*what).to_owned(),
+            _ => format!("{what}, for {} of {topic}", count_of(*count, "partition")),
+        })
         .collect();
     parts.join("; and for ")
 }

@@ -161,6 +161,8 @@ pub(super) struct Comparison {
     orders: &'static [Ordering],
     operand: String,
     ignores_case: bool,
+    /// See `Matcher::with_exact_strings`.
+    pub(super) has_exact_strings: bool,
     /// The operand as a number, unless it was quoted.
     number: Option<Number>,
     /// The operand as a time, in nanoseconds since 1970.
@@ -201,6 +203,7 @@ impl Comparison {
             orders,
             operand: fold(unquoted, ignores_case).into_owned(),
             ignores_case,
+            has_exact_strings: false,
             number: Number::parse(operand),
             time: field_time::parse(unquoted),
         };
@@ -229,6 +232,10 @@ impl Comparison {
     pub(super) fn apply(&self, json: &str) -> Verdict<'static> {
         let verdict_of = |order: Ordering| Verdict::from(self.orders.contains(&order));
         let text = serde_json::from_str::<String>(json).map_or(Cow::from(json), Cow::from);
+
+        if self.has_exact_strings && self.number.is_some() && !self.needs_order() && json.starts_with('"') {
+            return verdict_of((*text).cmp(self.operand.as_str()));
+        }
 
         // A number that is stored as a string, as rows of a CSV file are, compares as a number too.
         let number = Number::parse(&text);

@@ -28,7 +28,10 @@ use replication::{
     },
 };
 
-use super::searches::{ConfirmSearch, PollSearch, SearchId, Searches};
+use super::{
+    searches::{ConfirmSearch, PollSearch, SearchId, Searches},
+    unreached,
+};
 
 pub struct Selection {
     /// Must not be empty.
@@ -114,10 +117,16 @@ pub async fn status(caller: &Caller, name: &str) -> Result<ErasureStatus, Servic
     let image = caller.broker.node().confirmed_metadata().await?;
     let topic = image.topics_by_id.get(&topic.id()).unwrap_or(&topic.info);
     let unfinished = image.erasures.of_topic(topic).map(|(key, unfinished)| UnfinishedErasure {
-        partition: key.partition,
+        partition: Some(key.partition),
         waits_for: waits_for(&caller.broker, &image, topic, *key, &unfinished.progress),
     });
-    Ok(ErasureStatus { unfinished: unfinished.collect() })
+    let mut unfinished: Vec<_> = unfinished.collect();
+    if unfinished.is_empty() && image.owns_archive() {
+        let earlier = unreached::earlier_topics(caller, &[name.to_owned()]).await;
+        unfinished
+            .extend(earlier.into_iter().map(|waits_for| UnfinishedErasure { partition: None, waits_for }));
+    }
+    Ok(ErasureStatus { unfinished })
 }
 
 fn waits_for(

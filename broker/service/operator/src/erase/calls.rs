@@ -1,8 +1,8 @@
 //! The calls with which a search reads a partition at its leader, and stores its result at the controller.
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use alluvium_formats::records::joined;
+use alluvium_formats::records::{self, joined};
 use alluvium_protocol::ErrorCode;
 use alluvium_security::Principal;
 use alluvium_service_core::{
@@ -15,7 +15,7 @@ use alluvium_service_core::{
     rpc::{Call, CallId},
 };
 use bytes::Bytes;
-use log_store::{RecordBatch, erasure::ErasedOffsets};
+use log_store::{RecordBatch, erasure::ErasedOffsets, producer_state::AbortedTransaction};
 use replication::{Isolation, Partition, Waiting, tier::Unserved};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -30,6 +30,8 @@ pub(super) struct ReadChunk {
     pub(super) offset: i64,
     /// `None` for the first chunk, which finds the high watermark.
     pub(super) end: Option<i64>,
+    /// Whether to fill in `Chunk::uncommitted`.
+    pub(super) wants_uncommitted: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -43,6 +45,35 @@ pub(super) struct Chunk {
     /// Whether another copy may have records at the offsets that have none here, because they were trimmed or compacted
     /// away. No search can see those, so they are erased too.
     pub(super) erases_absent: bool,
+    pub(super) uncommitted: Uncommitted,
+}
+
+/// The offsets of a chunk's batches whose transactions have not committed.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Uncommitted {
+    pub(super) offsets: Vec<Range<i64>>,
+    /// Whether they may still commit.
+    pub(super) are_open: bool,
+}
+
+impl Uncommitted {
+    /// Without `aborted`, the batches are beyond the last stable offset.
+    fn of(batches: &Bytes, aborted: Option<Vec<AbortedTransaction>>) -> Result<Self, ServiceError> {
+        let mut uncommitted = Self { offsets: Vec::new(), are_open: aborted.is_none() };
+        for (batch, is_visible) in
+            records::batches(batches.clone(), aborted.unwrap_or_default()).map_err(corrupt)?
+        {
+            if batch.header().is_transactional() && (uncommitted.are_open || !is_visible) {
+                uncommitted.offsets.push(batch.base_offset()..batch.next_offset());
+            }
+        }
+        Ok(uncommitted)
+    }
+
+    pub(super) fn contains(&self, offset: i64) -> bool {
+        let first = self.offsets.partition_point(|offsets| offsets.end <= offset);
+        self.offsets.get(first).is_some_and(|offsets| offsets.start <= offset)
+    }
 }
 
 impl Call for ReadChunk {
@@ -56,6 +87,11 @@ impl Call for ReadChunk {
         let partition = broker.partitions().replica(&topic, self.partition)?;
         if self.end.is_none() {
             partition.confirm_leadership().await?;
+            if partition.has_released() && !broker.node().metadata().owns_archive() {
+                let reason =
+                    "its older records are in the bucket of another cluster, which this one only reads";
+                return Err(ServiceError::new(ErrorCode::PolicyViolation, reason));
+            }
         }
 
         loop {
@@ -81,8 +117,14 @@ impl ReadChunk {
             offsets: offset..offset,
             batches: Bytes::new(),
             erases_absent: false,
+            uncommitted: Uncommitted::default(),
         };
         if offset >= end {
+            // The erasure has the values that compaction has removed. A restore must find those that replaced them.
+            let tier = broker.node().tier();
+            if partition.was_compacted() && tier.is_in_use() && partition.log().config().remote.uploads() {
+                tier.flush(partition, i64::MAX).await?;
+            }
             return Ok(chunk);
         }
 
@@ -90,11 +132,17 @@ impl ReadChunk {
             chunk.erases_absent = true;
             Some(offset..before.log_start.min(end))
         } else {
-            let (batches, was_compacted) = read_served(partition, offset).await?;
+            let is_stable = self.wants_uncommitted && offset < before.last_stable;
+            let isolation = if is_stable { Isolation::ReadCommitted } else { Isolation::ReadUncommitted };
+            let Served { batches, aborted, was_compacted } =
+                read_served(partition, offset, isolation).await?;
             let Extent { bytes, next_offset, is_loss } = Extent::of(&batches, offset)?;
             chunk.offsets.end = next_offset.min(end);
             chunk.batches = batches.slice(..bytes);
             chunk.erases_absent = was_compacted && !is_loss;
+            if self.wants_uncommitted {
+                chunk.uncommitted = Uncommitted::of(&chunk.batches, aborted)?;
+            }
             is_loss.then(|| chunk.offsets.clone())
         };
         if let Some(offsets) = unserved {
@@ -111,19 +159,24 @@ impl ReadChunk {
     }
 }
 
-/// Also returns whether compaction may have removed records from the batches.
-async fn read_served(partition: &Arc<Partition>, offset: i64) -> Result<(Bytes, bool), ServiceError> {
+struct Served {
+    batches: Bytes,
+    aborted: Option<Vec<AbortedTransaction>>,
+    /// Whether compaction may have removed records from the batches.
+    was_compacted: bool,
+}
+
+async fn read_served(
+    partition: &Arc<Partition>,
+    offset: i64,
+    isolation: Isolation,
+) -> Result<Served, ServiceError> {
     run_downloading(partition, DOWNLOAD_TIMEOUT, move |partition| {
         let at_least_one = true;
-        let read = partition.read(
-            offset,
-            CHUNK_BYTES,
-            at_least_one,
-            Isolation::ReadUncommitted,
-            Waiting::ForDisk,
-        )?;
-        let batches = joined(&require_ready(read)?.slices).map_err(corrupt)?;
-        Ok((batches, partition.was_compacted()))
+        let read = partition.read(offset, CHUNK_BYTES, at_least_one, isolation, Waiting::ForDisk)?;
+        let read = require_ready(read)?;
+        let batches = joined(&read.slices).map_err(corrupt)?;
+        Ok(Served { batches, aborted: read.aborted, was_compacted: partition.was_compacted() })
     })
     .await
 }
@@ -177,5 +230,21 @@ impl Call for StoreOffsets {
             parts.push((partition, offsets));
         }
         Ok(broker.node().erase(self.topic, parts).await?)
+    }
+}
+
+/// Returns once a node hides the records of all erasures that have been stored.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct HideErased;
+
+impl Call for HideErased {
+    type Response = ();
+
+    const ID: CallId = CallId::Plain(225);
+    const TIMEOUT: Option<Duration> = Some(Duration::from_secs(5));
+
+    async fn handle(self, broker: &Arc<Broker>, _: &Principal) -> Result<(), ServiceError> {
+        broker.node().confirmed_metadata().await?;
+        Ok(())
     }
 }

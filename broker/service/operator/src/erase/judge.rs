@@ -38,7 +38,8 @@ pub(super) enum Rule {
 pub(super) struct Related {
     /// By the hash of a key, the last offset at which it is erased.
     pub(super) keys: HashMap<u128, i64>,
-    pub(super) keyless: HashSet<i64>,
+    /// The matches that take no other record with them.
+    pub(super) single: HashSet<i64>,
 }
 
 pub(super) enum Verdict {
@@ -215,7 +216,8 @@ impl StoredPass {
     fn is_erased(&self, record: &Record<'_>) -> Option<bool> {
         match (&*self.rule, record.key) {
             (Rule::Conditions(matcher), _) => judge_stored(matcher, (*record).into(), record.headers).ok(),
-            (Rule::Related(related), None) => Some(related.keyless.contains(&record.offset)),
+            (Rule::Related(related), _) if related.single.contains(&record.offset) => Some(true),
+            (Rule::Related(_), None) => Some(false),
             (Rule::Related(related), Some(key)) => Some(
                 related.keys.get(&Term::Key(key).hash(self.topic)).is_some_and(|last| record.offset <= *last),
             ),

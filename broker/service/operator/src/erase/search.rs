@@ -19,13 +19,14 @@ use replication::metadata::{
 };
 
 use super::{
-    calls::{Chunk, ReadChunk},
+    calls::{Chunk, ReadChunk, Uncommitted},
     judge::{Finding, Judge, Related, Rule, Verdict},
     searches::Search,
 };
 
 /// The keys of one partition whose other records are looked for.
 const MAX_RELATED_KEYS: usize = 4_000_000;
+const IS_OPEN: &str = "it matches, but this or an earlier transaction is still open";
 
 pub(super) struct PartitionSearch<'a> {
     pub(super) caller: &'a Caller,
@@ -69,17 +70,20 @@ impl PartitionSearch<'_> {
 
     async fn pass(&self, rule: Rule, mut found: Found) -> Result<Found, ServiceError> {
         let mut judge = Judge::new(self.caller, self.topic, rule);
-        let mut chunk = self.read(0, None).await?;
+        let wants_uncommitted = found.related.is_some();
+        let mut chunk = self.read(0, None, wants_uncommitted).await?;
         self.search.add_offsets(0, chunk.end);
         while !chunk.offsets.is_empty() {
+            let uncommitted = std::mem::take(&mut chunk.uncommitted);
             let Chunk { leader_epoch, end, ref offsets, .. } = chunk;
             let Range { start, end: next } = *offsets;
-            let (findings, following) = tokio::try_join!(judge.judge(chunk), self.read(next, Some(end)))?;
+            let (findings, following) =
+                tokio::try_join!(judge.judge(chunk), self.read(next, Some(end), wants_uncommitted))?;
             chunk = following;
 
             let ranges_before = found.range_count;
             for finding in findings {
-                self.add(&mut found, LeaderEpoch::new(leader_epoch), finding);
+                self.add(&mut found, LeaderEpoch::new(leader_epoch), finding, &uncommitted);
             }
             self.search.add_offsets(next - start, 0);
             let has_too_many_keys =
@@ -92,27 +96,43 @@ impl PartitionSearch<'_> {
         Ok(found)
     }
 
-    async fn read(&self, offset: i64, end: Option<i64>) -> Result<Chunk, ServiceError> {
+    async fn read(
+        &self,
+        offset: i64,
+        end: Option<i64>,
+        wants_uncommitted: bool,
+    ) -> Result<Chunk, ServiceError> {
         throttle(self.caller, Quota::Fetch).await;
-        let call = ReadChunk { topic: self.topic.id(), partition: self.index, offset, end };
+        let call =
+            ReadChunk { topic: self.topic.id(), partition: self.index, offset, end, wants_uncommitted };
         let leader = RouteTarget::Leader(&self.topic.info, self.index);
         let chunk = call.send_with_retries(&self.caller.broker, leader).await?;
         charge(self.caller, Quota::Fetch, chunk.batches.len());
         Ok(chunk)
     }
 
-    fn add(&self, found: &mut Found, epoch: LeaderEpoch, Finding { offset, verdict }: Finding) {
+    fn add(
+        &self,
+        found: &mut Found,
+        epoch: LeaderEpoch,
+        Finding { offset, verdict }: Finding,
+        uncommitted: &Uncommitted,
+    ) {
         match verdict {
             Verdict::Undecided(reason) => found.undecided.add(self.index, offset, reason),
             Verdict::Absent { end } => found.push(epoch, offset..end),
+            // Only its outcome tells whether it replaces its key's earlier value.
+            Verdict::Erased { .. } if uncommitted.are_open && uncommitted.contains(offset) => {
+                found.undecided.add(self.index, offset, IS_OPEN.to_owned());
+            }
             Verdict::Erased { key_hash } => {
                 found.push(epoch, offset..offset + 1);
                 found.records += 1;
                 let Some(related) = &mut found.related else { return };
-                if let Some(hash) = key_hash {
+                if let Some(hash) = key_hash.filter(|_| !uncommitted.contains(offset)) {
                     related.keys.insert(hash, if self.topic.config.has_jobs { i64::MAX } else { offset });
                 } else {
-                    related.keyless.insert(offset);
+                    related.single.insert(offset);
                 }
             }
         }

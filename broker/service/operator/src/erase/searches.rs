@@ -26,8 +26,8 @@ use alluvium_service_core::{
     tasks,
 };
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use log_store::erasure::ErasedOffsets;
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
+use log_store::{LeaderEpoch, erasure::ErasedOffsets};
 use replication::{
     NodeId,
     metadata::{access::acl::ResourceType, features::ERASURE},
@@ -35,7 +35,12 @@ use replication::{
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 
-use super::{api::Selection, calls::StoreOffsets, search::PartitionSearch, unreached};
+use super::{
+    api::Selection,
+    calls::{HideErased, StoreOffsets},
+    search::PartitionSearch,
+    unreached,
+};
 
 const MAX_SEARCHES: usize = 8;
 /// A search ends if nobody has asked about it for this long.
@@ -269,20 +274,27 @@ impl Search {
         }
 
         let broker = &self.caller.broker;
-        if offsets.iter().any(|parts| !parts.is_empty()) {
-            feature_levels::raise(broker, (ERASURE, 1)).await?;
+        feature_levels::raise(broker, (ERASURE, 1)).await?;
+        if offsets.iter().all(Vec::is_empty) {
+            // The WAL is swept in any case, because it may have the records of an earlier topic with the same name.
+            offsets[0].push((0, ErasedOffsets::new(LeaderEpoch::ZERO)));
         }
         for (at, parts) in offsets.iter_mut().enumerate().filter(|(_, parts)| !parts.is_empty()) {
             let topic = &self.topics[at];
-            store(broker, topic, parts)
-                .await
-                .map_err(|error| error.of(format_args!("topic '{}'", topic.name())))?;
+            let stored = store(broker, topic, parts).await;
 
-            let what = format!("erased records from topic '{}'", topic.name());
+            let deed = if stored.is_ok() { "erased" } else { "may have erased" };
+            let what = format!("{deed} records from topic '{}'", topic.name());
             let change = Change::new("records_erased", (ResourceType::Topic, topic.name()), what);
             let records = self.view.borrow().topics[at].records;
             trail::record(broker, Actor::Client(&self.caller.context), change.records(records));
+            stored.map_err(|error| error.of(format_args!("topic '{}'", topic.name())))?;
         }
+
+        // A node that does not answer hides the records once it has the metadata.
+        let image = broker.node().metadata();
+        let nodes = image.brokers.keys().filter(|node| broker.node().is_alive(**node));
+        join_all(nodes.map(|node| HideErased.send(broker, RouteTarget::Node(*node)))).await;
         self.view.send_modify(|view| view.state = SearchState::Confirmed);
         Ok(())
     }

@@ -18,7 +18,7 @@ use consumer_groups::COPY_GROUP_PREFIX;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::undelete::api::{self as undelete, DeletedKind};
+use crate::undelete::api::{self as undelete, Deleted, DeletedKind};
 
 const ELSEWHERE: &str = "backups, mirrors in other clusters, and whatever consumers have stored";
 const BUCKET_VERSIONS: &str = "old versions of the bucket's objects, if it has versioning or soft deletion";
@@ -88,26 +88,35 @@ pub(super) async fn find(caller: &Caller, topics: &[Arc<Topic>]) -> Vec<Unreache
     for topic in topics.iter().filter(|topic| topic.config.mirror.is_some()) {
         add(format!("the source of the mirrored topic '{}'", topic.name()));
     }
-    if caller.broker.node().metadata().archive.is_some() {
-        let names: Vec<String> = names.into_iter().collect();
-        match undelete::list(caller, &names).await {
-            Ok(deleted) => {
-                for deleted in deleted.iter().filter(|deleted| !matches!(deleted.kind, DeletedKind::Records))
-                {
-                    let (name, id) = (&deleted.name, deleted.id);
-                    add(format!(
-                        "an earlier topic '{name}' in the bucket: 'alluvium topic delete {name} --purge --id {id}'"
-                    ));
-                }
-            }
-            Err(error) => {
-                add(format!("earlier topics of these names, which cannot be listed: {}", error.reason))
-            }
+    let image = caller.broker.node().metadata();
+    if image.owns_archive() {
+        for earlier in earlier_topics(caller, &Vec::from_iter(names)).await {
+            add(earlier);
         }
         add(BUCKET_VERSIONS.to_owned());
+    } else if image.archive.is_some() {
+        add("the bucket of the cluster from which this one was restored".to_owned());
     }
     add(ELSEWHERE.to_owned());
     unreached
+}
+
+/// Describes the deleted topics of these names that the bucket keeps for an undelete. They cannot be searched.
+pub(super) async fn earlier_topics(caller: &Caller, names: &[String]) -> Vec<String> {
+    let deleted = match undelete::list(caller, names).await {
+        Ok(deleted) => deleted,
+        Err(error) => {
+            return vec![format!("earlier topics in the bucket, which cannot be listed: {}", error.reason)];
+        }
+    };
+    let topics = deleted.iter().filter(|deleted| deleted.kind != DeletedKind::Records);
+    topics
+        .map(|Deleted { name, id, .. }| {
+            format!(
+                "an earlier topic '{name}' in the bucket: 'alluvium topic delete {name} --purge --id {id}'"
+            )
+        })
+        .collect()
 }
 
 async fn in_other_topics(caller: &Caller, topics: &[Arc<Topic>], names: &BTreeSet<String>) -> Vec<Unreached> {

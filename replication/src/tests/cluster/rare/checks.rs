@@ -165,7 +165,8 @@ impl History {
         let live =
             BTreeMap::from_iter(replica.producers().iter().filter_map(|(id, state)| summary(*id, state)));
         // The same holds for the end of a transaction.
-        let may_differ = replica.compacted().is_some() && unapplied.iter().any(|it| it.header().is_control());
+        let may_differ = (replica.compacted().is_some() || replica.was_erased())
+            && unapplied.iter().any(|it| it.header().is_control());
         for (from, state) in if may_differ { Vec::new() } else { replica.rebuild_producers() } {
             let rebuilt = BTreeMap::from_iter(state.iter().filter_map(|(id, state)| summary(id, state)));
             assert_eq!(live, rebuilt, "{name}: its producers differ from a rebuild from offset {from}");

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use log_store::erasure::ErasedOffsets;
+use log_store::{disk::Disk, erasure::ErasedOffsets};
 use tokio::time::{Instant, timeout};
 
 use super::{
@@ -75,6 +75,16 @@ impl History {
         if part.ranges().is_empty() {
             return;
         }
+        // As a search does, so that a restore has the successors of the compacted values.
+        if topic == COMPACTED && self.tiering.is_some() {
+            let Some(node) = self.cluster.members[self.cluster.node_of(&leader)].node.clone() else { return };
+            if !matches!(
+                timeout(Duration::from_secs(2), node.tier().flush(&leader, i64::MAX)).await,
+                Ok(Ok(_))
+            ) {
+                return;
+            }
+        }
         drop(leader);
 
         tracing::info!(topic, key, ?part, "erasing");
@@ -92,8 +102,20 @@ impl History {
         }
     }
 
+    /// As an operator would, it also removes the files that an erasure waits for.
     pub(super) async fn is_erasing(&self) -> bool {
-        !self.cluster.elected().await.metadata().erasures.unfinished.is_empty()
+        let image = self.cluster.elected().await.metadata();
+        for (node, problem) in image.erasures.unfinished.values().flat_map(|it| &it.progress.problems) {
+            let member = &self.cluster.members[node.0 as usize - 1];
+            let mut files = Vec::new();
+            files_in(&member.dir.path().join("unclaimed"), &mut files);
+            for (path, _) in files.iter().filter(|(path, _)| problem.contains(path)) {
+                let path = Path::new(path);
+                let _ =
+                    member.disk.remove_file(path).and_then(|()| member.disk.sync_dir(path.parent().unwrap()));
+            }
+        }
+        !image.erasures.unfinished.is_empty()
     }
 
     /// Call this once all faults have ended.

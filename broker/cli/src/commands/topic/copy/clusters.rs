@@ -9,7 +9,6 @@ use alluvium_client::{
     failure::{Exit, Failure},
 };
 use clap::Args;
-use hyper::Uri;
 
 use super::CopyArgs;
 use crate::commands::schema::ids::Location;
@@ -22,12 +21,12 @@ pub(super) struct ClusterArgs {
     /// Write to this profile's cluster, which may be Kafka 4.0 or later
     #[arg(long, value_name = "NAME", conflicts_with = "url")]
     to_profile: Option<String>,
-    /// The source's schema registry, as http://USER:PASSWORD@HOST:8081; its variable hides the password [default: that of its brokers]
+    /// The source's schema registry, as http://USER:PASSWORD@HOST:8081, also in ALLUVIUM_FROM_REGISTRY [default: that of its brokers]
     #[arg(long, value_name = "URL", conflicts_with = "url")]
-    from_registry: Option<Uri>,
-    /// The target's schema registry [default: that of its brokers]
+    from_registry: Option<String>,
+    /// The target's schema registry, also in ALLUVIUM_TO_REGISTRY [default: that of its brokers]
     #[arg(long, value_name = "URL", conflicts_with = "url")]
-    to_registry: Option<Uri>,
+    to_registry: Option<String>,
 }
 
 impl ClusterArgs {
@@ -74,12 +73,12 @@ impl<'a> Clusters<'a> {
 
     pub(super) fn source_registry(&'a self, arguments: &'a CopyArgs) -> Location<'a> {
         let context = self.source_profile.as_ref().unwrap_or(self.context);
-        Location { context, urls: &arguments.urls, separate: arguments.clusters.from_registry.as_ref() }
+        Location { context, urls: &arguments.urls, separate: arguments.clusters.from_registry.as_deref() }
     }
 
     pub(super) fn target_registry(&'a self, arguments: &'a CopyArgs) -> Location<'a> {
         let context = self.target_profile.as_ref().unwrap_or(self.context);
-        Location { context, urls: &arguments.urls, separate: arguments.clusters.to_registry.as_ref() }
+        Location { context, urls: &arguments.urls, separate: arguments.clusters.to_registry.as_deref() }
     }
 
     /// Whether a schema ID means the same on both sides.

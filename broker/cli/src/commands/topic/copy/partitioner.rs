@@ -34,12 +34,12 @@ async fn detect(job: &Job<'_>, reason: &str) -> Result<Partitioner, Failure> {
     let fitting =
         Partitioner::fitting(&source.client, &source.name, source.partition_count, SAMPLE_TIME).await?;
     let remedy = "if its producers use librdkafka's default, they need --partitioner crc32";
-    match fitting[..] {
-        [only] => {
+    match fitting.as_deref() {
+        Some(&[only]) => {
             note(format!("{lead} with {only}, like the newest records of '{}'", source.name));
             return Ok(only);
         }
-        [] => warn(format!(
+        Some([]) => warn(format!(
             "{lead} with murmur2. The newest keys of '{}' fit neither murmur2 nor crc32, so its producers may write a \
              key to another partition of '{}' than the copy does",
             source.name, target.name

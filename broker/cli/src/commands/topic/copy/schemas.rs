@@ -49,6 +49,7 @@ pub(super) struct Schemas<'a> {
     is_one_registry: bool,
     /// Whether a key that changes is left in a partition that its hash does not choose.
     misplaces_keys: bool,
+    has_warned: bool,
     source: SchemaIds<'a>,
     target: SchemaIds<'a>,
     /// For each `Part`, by the source's ID. `None` if the records stay as they are.
@@ -63,6 +64,7 @@ impl<'a> Schemas<'a> {
             misplaces_keys: plan.partitioner.is_none() && plan.target_partitions > 1,
             source: SchemaIds::new(job.clusters.source_registry(job.arguments)),
             target: SchemaIds::new(job.clusters.target_registry(job.arguments)),
+            has_warned: false,
             brought: Default::default(),
         }
     }
@@ -104,7 +106,10 @@ impl<'a> Schemas<'a> {
             return Ok(());
         };
         self.target.prepare([parts]).await?;
-        if self.target.schema_of(&self.job.topics.target.name, parts, part).is_none() {
+        let is_misread = self.target.schema_of(&self.job.topics.target.name, parts, part).is_some();
+        let is_taken = self.target.look_up(key).await?.is_some();
+        let is_unchecked = part == Part::Value && self.source.api().await?.is_none();
+        if !is_misread && (self.has_warned || !(is_taken || is_unchecked)) {
             return Ok(());
         }
 
@@ -115,8 +120,13 @@ impl<'a> Schemas<'a> {
             part.name(),
             selected.offset
         );
-        Err(Failure::local(Exit::Failed, "UNKNOWN_SCHEMA", item, message)
-            .hint(format!("--from-registry URL, {KEEP}")))
+        if is_misread {
+            let failure = Failure::local(Exit::Failed, "UNKNOWN_SCHEMA", item, message);
+            return Err(failure.hint(format!("--from-registry URL, {KEEP}")));
+        }
+        self.has_warned = true;
+        warn(format!("{message}; such records are copied as they are"));
+        Ok(())
     }
 
     /// Returns the version if the records have to name it instead.
@@ -139,8 +149,8 @@ impl<'a> Schemas<'a> {
             is_one: self.is_one_registry,
             references: HashMap::new(),
         };
-        let own =
-            schema.version_for(&topics.source.name, part).map(|own| (own.subject.as_str(), own.version));
+        let own = schema.version_for(&topics.source.name, part).or(schema.versions.first());
+        let own = own.map(|own| (own.subject.as_str(), own.version));
         let version = match registries.register_in_order(&subject, &schema.document, own).await {
             Ok(version) => version,
             Err(cause) => {
@@ -167,7 +177,7 @@ impl<'a> Schemas<'a> {
         ));
         if part == Part::Key && version.id != schema.id && std::mem::take(&mut self.misplaces_keys) {
             warn(
-                "keys get another schema ID and keep their partitions; to partition by key, start again with --partitioner",
+                "keys get another schema ID and keep their partitions; to partition by key, create the target again and add --partitioner",
             );
         }
         Ok(Some(version).filter(|_| !self.is_one_registry))
@@ -176,8 +186,8 @@ impl<'a> Schemas<'a> {
 
 /// The subject for a schema at the target, by the naming strategy that its subject at the source follows.
 fn target_subject(schema: &Registered, part: Part, source: &str, target: &str) -> String {
-    let subjects = schema.versions.iter().map(|version| version.subject.as_str());
-    let mut of_types = subjects.filter(|subject| !subject.ends_with("-key") && !subject.ends_with("-value"));
+    let versions = schema.versions.iter().filter(|version| version.is_of_record_type());
+    let mut of_types = versions.map(|version| version.subject.as_str());
     let of_topic = of_types.clone().find_map(|subject| subject.strip_prefix(source)?.strip_prefix('-'));
     match (schema.version_for(source, part), of_topic, of_types.next()) {
         (None, Some(record_type), _) => format!("{target}-{record_type}"),
@@ -197,6 +207,9 @@ struct Registries<'a> {
 impl Registries<'_> {
     /// Registers a schema after the earlier versions of its subject at the source, `own`. An older record may follow,
     /// whose schema would otherwise become the latest version.
+    ///
+    /// A schema that is no successor of the subject's latest version is soft-deleted at once. Its records can then be
+    /// decoded and validated, and the target's producers keep their schema.
     async fn register_in_order(
         &mut self,
         subject: &str,
@@ -208,21 +221,40 @@ impl Registries<'_> {
             return Ok(found);
         }
 
+        let latest: Option<Version> = find(self.target, versions_path(subject) + "/latest").await?;
+        let mut is_successor = latest.is_none();
+        let mut missing = Vec::new();
         if let Some((own_subject, own_number)) = own {
-            let numbers: Vec<i32> = find(self.source, versions_path(own_subject)).await?.unwrap_or_default();
-            let mut missing = Vec::new();
-            for number in numbers.into_iter().filter(|number| *number < own_number).rev() {
+            let path = versions_path(own_subject);
+            let live: Vec<i32> = find(self.source, path.clone()).await?.unwrap_or_default();
+            let all: Vec<i32> = find(self.source, path + "?deleted=true").await?.unwrap_or_default();
+            for number in all.into_iter().filter(|number| *number < own_number).rev() {
                 let earlier = self.read(own_subject, number, 0).await?;
-                if self.look_up(subject, &earlier).await?.is_some() {
+                if let Some(found) = self.look_up(subject, &earlier).await? {
+                    is_successor |= latest.is_some_and(|latest| latest.version == found.version);
                     break;
                 }
-                missing.push(earlier);
+                missing.extend(live.contains(&number).then_some(earlier));
             }
+        }
+
+        if is_successor {
             for earlier in missing.iter().rev() {
                 self.register(subject, earlier).await?;
             }
         }
-        self.register(subject, &body).await
+        let version = self.register(subject, &body).await?;
+        if !is_successor {
+            let path = format!("{}/{}", versions_path(subject), version.version);
+            self.target.call(subject, Request::at_root(Method::DELETE, path)).await.map_err(|failure| {
+                let message = format!(
+                    "it has become the latest version, and cannot be soft-deleted: {}",
+                    failure.message
+                );
+                failure.with_message(message)
+            })?;
+        }
+        Ok(version)
     }
 
     /// The request that registers a version of the source.
@@ -265,7 +297,7 @@ impl Registries<'_> {
     }
 
     async fn look_up(&self, subject: &str, body: &str) -> Result<Option<Version>, Failure> {
-        let request = Request::at_root(Method::POST, format!("subjects/{}", encoded(subject)));
+        let request = Request::at_root(Method::POST, format!("subjects/{}?deleted=true", encoded(subject)));
         match self.target.send(&request.body(body.to_owned())).await? {
             (200, found) => Ok(serde_json::from_value(found).ok()),
             (404, _) => Ok(None),

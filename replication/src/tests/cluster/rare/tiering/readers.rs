@@ -79,23 +79,28 @@ async fn replay(
     Ok(replay)
 }
 
+/// The offset of a batch's first record from `start` on. An erasure leaves gaps.
+fn first_record(batch: &RecordBatch, start: i64) -> Option<i64> {
+    let mut records = batch.stream().unwrap();
+    std::iter::from_fn(|| Some(records.next_record()?.unwrap().offset)).find(|offset| *offset >= start)
+}
+
 /// Reads a whole partition, and compares the lookups by time and epoch with its batches.
 pub(super) async fn read_all(leader: &Arc<Partition>) -> Result<BTreeMap<i64, Record>, ReplicationError> {
     let offsets = leader.offsets()?;
+    let is_erasing = leader.hidden().is_some();
     let Replay { visible, batches } = replay(leader, offsets.log_start..offsets.last_stable, 1 << 20).await?;
     for batch in &batches {
         let epoch = leader.epoch_at(batch.last_offset());
         assert_eq!(epoch, Some(batch.leader_epoch()), "{leader:?} has another epoch for {batch:?}");
     }
-    if leader.compacted().is_none() {
+    // A lookup may find a record that is being erased.
+    if leader.compacted().is_none() && !is_erasing {
         // All records of a batch have one timestamp.
         let first_at = |time: i64| {
-            let batch = batches.iter().find(|it| it.max_timestamp() >= time)?;
-            Some(TimedRecord {
-                offset: batch.base_offset().max(offsets.log_start),
-                timestamp: batch.max_timestamp(),
-                leader_epoch: batch.leader_epoch(),
-            })
+            let mut later = batches.iter().filter(|it| it.max_timestamp() >= time);
+            let (batch, offset) = later.find_map(|it| Some((it, first_record(it, offsets.log_start)?)))?;
+            Some(TimedRecord { offset, timestamp: batch.max_timestamp(), leader_epoch: batch.leader_epoch() })
         };
         let times = Vec::from_iter(batches.iter().map(RecordBatch::max_timestamp).filter(|it| *it > 0));
         for time in times.get(times.len() / 2).copied().into_iter().chain([0]) {
@@ -168,7 +173,8 @@ impl History {
                 let offsets = leader.offsets().unwrap();
                 assert_eq!(
                     (offsets.log_start, offsets.last_stable),
-                    (range.start, offsets.log_end),
+                    // An unfinished erasure appends a marker.
+                    (range.start, if leader.was_erased() { offsets.high_watermark } else { offsets.log_end }),
                     "{leader:?}"
                 );
                 ends.push(range.end);
