@@ -177,8 +177,8 @@ fn a_queue_skips_erased_records_and_its_dead_letters_are_named() {
 #[ignore = ".ci/run cluster"]
 fn files_that_were_set_aside_are_erased_too() {
     let mut node = Node::start(&[]);
-    node.ok("topic create t -p 1");
-    produce(&node, "t -z lz4", "a=1 MARKED=2");
+    node.ok("topic create t -p 2");
+    produce(&node, "t -z lz4 -p 0", "a=1 MARKED=2");
     node.broker.terminate();
     node.broker.wait();
     let aside = node.data.join("unclaimed/t-0.1");
@@ -189,7 +189,7 @@ fn files_that_were_set_aside_are_erased_too() {
 
     // What a repair has kept cannot be read reliably, so the erasure waits for its deletion.
     // The same holds for records that the log lacks, because no search has seen them.
-    let kept = ["damaged/1/t-0.log", "wal/0.wal.damaged", "unclaimed/segments/t-0/00000000000000000099.log"];
+    let kept = ["damaged/1/t-0.log", "wal/0.wal.damaged", "unclaimed/segments/t-1/00000000000000000099.log"];
     let kept = kept.map(|name| node.data.join(name));
     let mut lost = crate::mirrors::batch("MARKED");
     lost.set_base_offset(99);

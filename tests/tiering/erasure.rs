@@ -185,6 +185,10 @@ fn an_erasure_waits_for_the_purge_of_an_earlier_topic_with_its_name() {
         Some(id.trim_end_matches('\'').to_owned())
     });
     tiered.ok(&format!("topic delete t --purge --id {id} --yes"));
+    tiered.ok("topic create t-old -p 1");
+    produce(&tiered, "t-old", "a=earlier");
+    tiered.ok("topic delete t-old --yes");
+    assert!(tiered.run("topic erase t* --wait").stderr.contains("the deleted topic 't-old' matches too"));
     tiered.ok("topic erase t --wait");
     assert_no_trace(&tiered.bucket);
     assert_no_trace(&tiered.data(0));

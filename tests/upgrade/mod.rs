@@ -629,6 +629,17 @@ fn format_28_of_a_killed_node_opens_intact() {
     assert_eq!(value("num.partitions"), "1", "the node has dropped the line");
 }
 
+/// Two records of each topic are erased. For `erasing`, the bucket still has them, because its uploads are paused.
+#[test]
+fn format_29_of_a_killed_node_opens_intact() {
+    assert_opens_intact("format-29", "killed");
+    let (temporary, _) = unpack("format-29", "killed");
+    let bucket = format!("--set=remote.log.storage.url={}", bucket_url(temporary.path()).expect("a bucket"));
+    let broker = Broker::on(&temporary.path().join("data"), &[&bucket, "--set=http.listen=127.0.0.1:0"]);
+    let status = ok(&broker.http, "GET /v1/topics/erasing/erasure", Value::Null);
+    assert_eq!(each(&status["unfinished"], "partition"), json!([0]));
+}
+
 /// `history` has released records of two leader epochs, with an aborted transaction and the log start inside an object,
 /// and local records after them. `table` is compacted, and `deleted` is still in the bucket.
 #[test]

@@ -160,19 +160,31 @@ impl<'a> SchemaIds<'a> {
         Ok(found)
     }
 
-    /// The schema with which a part of a record in `topic` is encoded. Binary data can begin like a schema ID, so the
-    /// schema must be in the topic's subject. Otherwise it must decode the data, and belong to a record type or, as with
-    /// dead letters, to another topic's values.
+    /// The schema with which a part of a record in `topic` is certainly encoded. Binary data can begin like a schema ID, so
+    /// the schema must be in the topic's subject. Otherwise it must decode the data, and belong to a record type or, as
+    /// with dead letters, to another topic's values.
     pub(crate) fn schema_of(&self, topic: &str, record: Parts<'_>, part: Part) -> Option<Arc<Registered>> {
+        let schema = self.possible_schema_of(topic, record, part)?;
+        let may_serve = part == Part::Value || schema.versions.iter().any(SubjectVersion::is_of_record_type);
+        let is_certain = schema.version_for(topic, part).is_some()
+            || (may_serve && record.data(part)?.len() != INTEGER_BYTES);
+        is_certain.then_some(schema)
+    }
+
+    /// Like `schema_of`, but also for an integer that looks encoded, and for a key with another topic's schema.
+    pub(crate) fn possible_schema_of(
+        &self,
+        topic: &str,
+        record: Parts<'_>,
+        part: Part,
+    ) -> Option<Arc<Registered>> {
         let schema = self.found.get(&record.schema_key(part)?)?.as_ref()?;
-        let may_serve = |version: &SubjectVersion| {
-            version.is_of_record_type() || (part == Part::Value && version.subject.ends_with("-value"))
-        };
-        let is_its_schema = schema.version_for(topic, part).is_some()
+        let may_serve =
+            |version: &SubjectVersion| version.is_of_record_type() || version.subject.ends_with(part.name());
+        let is_possible = schema.version_for(topic, part).is_some()
             || (schema.versions.iter().any(may_serve)
-                && record.data(part)?.len() != INTEGER_BYTES
                 && self.decoder.decode(record).0[part as usize].is_some());
-        is_its_schema.then(|| Arc::clone(schema))
+        is_possible.then(|| Arc::clone(schema))
     }
 }
 

@@ -2,9 +2,17 @@
 
 mod keys;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
-use alluvium_api::erasures::{EraseRequest, ErasureSearch, ErasureStatus, SearchState};
+use alluvium_api::{
+    deleted_topics::DeletedTopics,
+    erasures::{EraseRequest, ErasureSearch, ErasureStatus, SearchState},
+};
 use alluvium_cli_connection::{
     context::Context,
     http::{Api, Request, UrlArgs, encoded},
@@ -24,6 +32,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::named::{has_wildcard, matches_pattern};
 use crate::commands::consume::select_topics;
 
 const PROGRESS: &str = "{spinner} searched {human_pos} offsets";
@@ -108,6 +117,16 @@ pub(crate) async fn run(context: &Context, arguments: &EraseArgs) -> Result<Exit
             Err(failure) => report.fail(failure),
         }
     }
+    for name in deleted_matches(&client, &api, &arguments.topics, &topics).await? {
+        let message =
+            format!("the deleted topic '{name}' matches too, and the bucket keeps it for an undelete");
+        let failure = Failure::local(Exit::Failed, "NOT_REACHED", &name, message);
+        if arguments.wait {
+            report.fail(failure.hint(format!("alluvium topic delete {name} --purge")));
+        } else {
+            notice::note(format!("not reached: {}", failure.message));
+        }
+    }
     for topic in &topics {
         let matches = found.iter().flat_map(|search| &search.topics).find(|matches| matches.topic == **topic);
         report.row(
@@ -120,6 +139,26 @@ pub(crate) async fn run(context: &Context, arguments: &EraseArgs) -> Result<Exit
         notice::note(format!("not reached: {}", unreached.description));
     }
     Ok(exit)
+}
+
+/// The deleted topics in the bucket that a pattern matches. The broker reports those with the name of a `live` one.
+async fn deleted_matches(
+    client: &Client,
+    api: &Api,
+    patterns: &[String],
+    live: &[Arc<str>],
+) -> Result<BTreeSet<String>, Failure> {
+    if !has_wildcard(patterns) || !client.has_bucket().await? {
+        return Ok(BTreeSet::new());
+    }
+    let listed: DeletedTopics =
+        api.call_for("topics", Request::new(Method::GET, "deleted-topics".to_owned())).await?;
+    let mut names: BTreeSet<String> = listed.deleted.into_iter().map(|deleted| deleted.name).collect();
+    names.retain(|name| {
+        patterns.iter().any(|pattern| matches_pattern(pattern, name))
+            && !live.iter().any(|topic| **topic == **name)
+    });
+    Ok(names)
 }
 
 /// Searches, and confirms the result unless this is a dry run.

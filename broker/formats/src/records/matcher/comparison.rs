@@ -233,7 +233,11 @@ impl Comparison {
         let verdict_of = |order: Ordering| Verdict::from(self.orders.contains(&order));
         let text = serde_json::from_str::<String>(json).map_or(Cow::from(json), Cow::from);
 
-        if self.has_exact_strings && self.number.is_some() && !self.needs_order() && json.starts_with('"') {
+        if self.has_exact_strings
+            && self.number.is_some()
+            && self.orders == [Ordering::Equal]
+            && json.starts_with('"')
+        {
             return verdict_of((*text).cmp(self.operand.as_str()));
         }
 

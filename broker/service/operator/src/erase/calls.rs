@@ -122,7 +122,8 @@ impl ReadChunk {
         if offset >= end {
             // The erasure has the values that compaction has removed. A restore must find those that replaced them.
             let tier = broker.node().tier();
-            if partition.was_compacted() && tier.is_in_use() && partition.log().config().remote.uploads() {
+            let topic = broker.partitions().topic_by_id(self.topic).ok_or(ErrorCode::UnknownTopicId)?;
+            if partition.was_compacted() && tier.is_in_use() && topic.config.remote.uploads() {
                 tier.flush(partition, i64::MAX).await?;
             }
             return Ok(chunk);

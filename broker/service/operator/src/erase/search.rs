@@ -26,7 +26,6 @@ use super::{
 
 /// The keys of one partition whose other records are looked for.
 const MAX_RELATED_KEYS: usize = 4_000_000;
-const IS_OPEN: &str = "it matches, but this or an earlier transaction is still open";
 
 pub(super) struct PartitionSearch<'a> {
     pub(super) caller: &'a Caller,
@@ -83,6 +82,17 @@ impl PartitionSearch<'_> {
 
             let ranges_before = found.range_count;
             for finding in findings {
+                // Only its outcome tells whether a match replaces its key's earlier value.
+                let Finding { offset, verdict } = &finding;
+                if uncommitted.are_open
+                    && uncommitted.contains(*offset)
+                    && matches!(verdict, Verdict::Erased { .. })
+                {
+                    let reason = format!(
+                        "the match at offset {offset} waits for an open transaction: try again when it has ended"
+                    );
+                    return Err(ServiceError::new(ErrorCode::ConcurrentTransactions, reason));
+                }
                 self.add(&mut found, LeaderEpoch::new(leader_epoch), finding, &uncommitted);
             }
             self.search.add_offsets(next - start, 0);
@@ -121,10 +131,6 @@ impl PartitionSearch<'_> {
         match verdict {
             Verdict::Undecided(reason) => found.undecided.add(self.index, offset, reason),
             Verdict::Absent { end } => found.push(epoch, offset..end),
-            // Only its outcome tells whether it replaces its key's earlier value.
-            Verdict::Erased { .. } if uncommitted.are_open && uncommitted.contains(offset) => {
-                found.undecided.add(self.index, offset, IS_OPEN.to_owned());
-            }
             Verdict::Erased { key_hash } => {
                 found.push(epoch, offset..offset + 1);
                 found.records += 1;

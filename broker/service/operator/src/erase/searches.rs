@@ -248,8 +248,12 @@ impl Search {
         let topic = &self.topics[at];
         let partition = PartitionSearch { caller: &self.caller, search: self, topic, index };
         let found = partition.run(&selection.matcher, selection.reads_content).await;
-        let found = found.map_err(|error| error.of(format_args!("{}-{index}", topic.name())))?;
+        let mut found = found.map_err(|error| error.of(format_args!("{}-{index}", topic.name())))?;
 
+        if found.parts.is_empty() {
+            // The nodes are swept in any case. Their WALs and unclaimed files may have records that the log lacks.
+            found.parts.push(ErasedOffsets::new(LeaderEpoch::ZERO));
+        }
         self.offsets.lock().await[at].extend(found.parts.into_iter().map(|part| (index, part)));
         self.view.send_modify(|view| {
             view.topics[at].records += found.records;
@@ -275,10 +279,6 @@ impl Search {
 
         let broker = &self.caller.broker;
         feature_levels::raise(broker, (ERASURE, 1)).await?;
-        if offsets.iter().all(Vec::is_empty) {
-            // The WAL is swept in any case, because it may have the records of an earlier topic with the same name.
-            offsets[0].push((0, ErasedOffsets::new(LeaderEpoch::ZERO)));
-        }
         for (at, parts) in offsets.iter_mut().enumerate().filter(|(_, parts)| !parts.is_empty()) {
             let topic = &self.topics[at];
             let stored = store(broker, topic, parts).await;

@@ -83,12 +83,19 @@ impl<'a> Schemas<'a> {
         self.source.prepare([Parts::from(&selected.record)]).await?;
         for part in Part::BOTH {
             let parts = Parts::from(&selected.record);
-            let Some(schema) = self.source.schema_of(&self.job.topics.source.name, parts, part) else {
+            let Some(schema) = self.source.possible_schema_of(&self.job.topics.source.name, parts, part)
+            else {
                 self.require_no_meaning(selected, part).await?;
                 continue;
             };
 
             if !self.brought[part as usize].contains_key(&schema.id) {
+                if self.source.schema_of(&self.job.topics.source.name, parts, part).is_none() {
+                    if self.is_one_registry {
+                        continue;
+                    }
+                    return Err(self.ambiguity(selected, part, schema.id));
+                }
                 let version = self.register(&schema, part).await?;
                 self.brought[part as usize].insert(schema.id, version);
             }
@@ -97,6 +104,19 @@ impl<'a> Schemas<'a> {
             }
         }
         Ok(())
+    }
+
+    fn ambiguity(&self, selected: &Selected, part: Part, id: i32) -> Failure {
+        let source = &self.job.topics.source;
+        let item = source.partition(selected.partition).to_string();
+        let subject = part.subject_of(&source.name);
+        let message = format!(
+            "the {} at offset {} of {item} may be binary data, or encoded with schema {id}, which {subject} lacks",
+            part.name(),
+            selected.offset
+        );
+        Failure::local(Exit::Failed, "UNKNOWN_SCHEMA", item, message)
+            .hint(format!("register it as {subject} at the source, {KEEP}"))
     }
 
     /// Fails if a part that has no schema as far as the source's registry tells would get one at the target.
@@ -217,11 +237,13 @@ impl Registries<'_> {
         own: Option<(&str, i32)>,
     ) -> Result<Version, Failure> {
         let body = self.body_of(document, 0).await?;
-        if let Some(found) = self.look_up(subject, &body).await? {
+        let latest: Option<Version> = find(self.target, versions_path(subject) + "/latest").await?;
+        if latest.is_some()
+            && let Some(found) = self.look_up(subject, &body).await?
+        {
             return Ok(found);
         }
 
-        let latest: Option<Version> = find(self.target, versions_path(subject) + "/latest").await?;
         let mut is_successor = latest.is_none();
         let mut missing = Vec::new();
         if let Some((own_subject, own_number)) = own {
@@ -230,7 +252,9 @@ impl Registries<'_> {
             let all: Vec<i32> = find(self.source, path + "?deleted=true").await?.unwrap_or_default();
             for number in all.into_iter().filter(|number| *number < own_number).rev() {
                 let earlier = self.read(own_subject, number, 0).await?;
-                if let Some(found) = self.look_up(subject, &earlier).await? {
+                if latest.is_some()
+                    && let Some(found) = self.look_up(subject, &earlier).await?
+                {
                     is_successor |= latest.is_some_and(|latest| latest.version == found.version);
                     break;
                 }
