@@ -98,9 +98,9 @@ fn digests(
                 let record = record.expect("a whole record");
                 if record.offset >= next {
                     text.push_str(&digest(&record, of_append));
-                    next = record.offset + 1;
                 }
             }
+            next = next.max(batch.next_offset());
         }
         assert!(next > before, "{topic}-{partition}: nothing at {next}, the log should end at {end}");
     }
