@@ -9,9 +9,11 @@ use serde_json::{Value, json};
 
 use self::traces::{assert_no_trace, marked_files};
 use crate::{
+    manual,
     mirrors::site::{Node, Site},
     support::{
         cluster::copy,
+        home::Home,
         http::{each, ok, send_json},
         toolchain::{self, run_checked},
         wait::eventually,
@@ -59,6 +61,25 @@ fn a_key_is_erased_from_every_file_and_the_other_records_keep_their_offsets() {
     node.restart();
     assert_eq!(listing(&node, "orders"), "0:a=1,3:b=4,");
     assert_eq!(listing(&node, "payments"), "1:c=2,");
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
+fn the_examples_of_the_guide_work() {
+    let node = Node::start(&[]);
+    node.ok("topic create orders payments events-1 -p 1");
+    produce(&node, "orders", r#"cus-42={} a={"customer":{"id":42}} b={}"#);
+    produce(&node, "events-1", "cus-7=kept");
+
+    let home = Home::new();
+    home.write("requests.txt", "cus-7\n", 0o600);
+    let examples = manual::blocks(&manual::page("guides/erase.md")).remove(0).code;
+    let confirming = format!("alluvium() {{ command alluvium \"$@\" --yes -B {}; }}", node.bootstrap());
+    home.run(&format!("set -e\n{confirming}\n{examples}")).exits(0).says("would be erased");
+    assert_eq!(
+        (listing(&node, "orders"), listing(&node, "events-1")),
+        ("2:b={},".into(), "0:cus-7=kept,".into())
+    );
 }
 
 #[test]

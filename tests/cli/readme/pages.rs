@@ -155,10 +155,11 @@ const DEMO_PAGES: [(&str, Check); 14] = [
 ];
 
 /// The guides whose examples need more than the demo, and have tests of their own.
-const OTHER_GUIDES: [&str; 14] = [
+const OTHER_GUIDES: [&str; 16] = [
     "bad-deployment.md",
     "connect.md",
     "copy-a-topic.md",
+    "erase.md",
     "go.md",
     "java.md",
     "javascript.md",
@@ -166,6 +167,7 @@ const OTHER_GUIDES: [&str; 14] = [
     "migrate-from-kafka.md",
     "migrate-from-rabbitmq.md",
     "mirrormaker.md",
+    "order-by-key.md",
     "python.md",
     "return-to-kafka.md",
     "search.md",
