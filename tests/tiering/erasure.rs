@@ -54,10 +54,6 @@ fn lines(site: &Site, isolation: &str) -> Vec<String> {
     all.lines().map(str::to_owned).collect()
 }
 
-fn is_original(line: &String) -> bool {
-    !line.contains("v-load")
-}
-
 /// Returns the cluster after it has checked that the marked records are gone, and no others.
 fn erase_under_load_and_through_kills() -> Tiered {
     let mut tiered = Tiered::three_nodes(&[]);
@@ -128,7 +124,10 @@ fn erase_under_load_and_through_kills() -> Tiered {
     for site in [&site, &clone] {
         for (isolation, kept) in &kept {
             let all = lines(site, isolation);
-            assert_eq!(Vec::from_iter(all.iter().filter(|line| is_original(line))), Vec::from_iter(kept));
+            assert_eq!(
+                Vec::from_iter(all.iter().filter(|line| !line.contains("v-load"))),
+                Vec::from_iter(kept)
+            );
             assert!(acknowledged.iter().all(|value| all.iter().any(|line| line.ends_with(value))));
         }
     }

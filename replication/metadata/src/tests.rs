@@ -229,7 +229,7 @@ fn planned(image: &MetadataImage, change: Change, id: u128) -> Vec<MetadataRecor
     for length in lengths.into_iter().map(i64::from) {
         offsets.push(offsets.end() + length..offsets.end() + 2 * length + 1);
     }
-    image.plan_erasure(index.get(&topics), vec![(0, offsets)]).unwrap().concat()
+    image.plan_erasure(topics[index.index(topics.len())], vec![(0, offsets)]).unwrap().concat()
 }
 
 /// `None` if there is nothing to change.

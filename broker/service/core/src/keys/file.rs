@@ -239,7 +239,8 @@ mod tests {
 
     use super::{entry::Term, *};
 
-    const SEGMENT: SealedSegment = SealedSegment { base_offset: 0, end_offset: 9, size: 99, epoch: 1 };
+    const SEGMENT: SealedSegment =
+        SealedSegment { base_offset: 0, end_offset: 9, size: 99, epoch: 1, erasure: 0 };
 
     fn hash(key: u32) -> u128 {
         Term::Key(&key.to_be_bytes()).hash(Uuid::nil())

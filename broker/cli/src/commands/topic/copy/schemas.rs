@@ -200,7 +200,7 @@ impl<'a> Schemas<'a> {
                 "keys get another schema ID and keep their partitions; to partition by key, create the target again and add --partitioner",
             );
         }
-        Ok(Some(version).filter(|_| !self.is_one_registry))
+        Ok((!self.is_one_registry).then_some(version))
     }
 }
 
