@@ -147,7 +147,7 @@ fn erased_records_are_in_no_file_no_object_and_no_restore() {
 fn java_librdkafka_and_kafka_go_read_all_other_records() {
     let _turn = heavy_test();
     let tiered = erase_under_load_and_through_kills();
-    let expected = tiered.ok("consume t -o start -e -f %v\\n");
+    let expected = tiered.ok("consume t -o start -e --isolation read_uncommitted -f %v\\n");
     let broker = &tiered.brokers[0];
     let count = expected.lines().count().to_string();
 
