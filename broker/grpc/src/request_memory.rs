@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The memory of an empty item, once it is decoded and converted.
-const ITEM_BYTES: usize = 600;
+const ITEM_BYTES: usize = 680;
 /// The same for a header of a record.
 const HEADER_BYTES: usize = 220;
 /// The field number of `Record::headers`.

@@ -324,7 +324,7 @@ mod tests {
     fn the_baseline_leaves_out_newer_levels_and_unused_features() {
         let raised = |levels| FeatureLevels { epoch: 0, levels }.raised_to_baseline();
         let mut expected = known();
-        expected.retain(|name, _| ![CONFIG, MQTT, TIER].contains(&name.as_str()));
+        expected.retain(|name, _| ![CONFIG, ERASURE, MQTT, TIER].contains(&name.as_str()));
         assert_eq!(raised(Levels::new()), Some(expected.clone()));
         assert_eq!(raised(expected.clone()), None);
 
