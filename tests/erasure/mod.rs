@@ -15,6 +15,7 @@ use crate::{
         cluster::copy,
         home::Home,
         http::{each, ok, send_json},
+        peer,
         toolchain::{self, run_checked},
         wait::eventually,
     },
@@ -226,4 +227,26 @@ fn files_that_were_set_aside_are_erased_too() {
     }
     node.ok("topic erase t --wait");
     assert_no_trace(&node.data);
+}
+
+/// The mirror knows of no erasure, but has the empty batches on which kafka-go panics. It sends Fetch v10.
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_mirror_of_an_erased_topic_gives_kafka_go_no_empty_batch() {
+    let source = Node::start(&[]);
+    let target = Node::start(&[]);
+    source.ok("topic create orders -p 1");
+    for records in ["MARKED=1", "MARKED=2", "a=3"] {
+        produce(&source, "orders", records);
+    }
+    source.ok("topic erase orders --key MARKED --yes --wait");
+    target.mirror(&source);
+    target.wait_for_copy(&source, "orders", 1);
+    target.fail_over();
+
+    let mut connection = target.connect("orders", 0).expect("a connection");
+    let response = connection.call(&peer::fetch_request("orders", 0, 0, 0), 10).expect("a response");
+    let batches = response.responses[0].partitions[0].records.clone().expect("records");
+    let first = log_store::BatchHeader::parse(&batches).expect("a batch");
+    assert_eq!((first.base_offset, first.record_count), (2, 1));
 }

@@ -473,11 +473,9 @@ impl Read {
         let topic = topic.ok();
         let rack_followers =
             topic.as_ref().and_then(|topic| RackFollowers::of(broker, topic, wanted.partition, options.rack));
-        // An erasure leaves few empty batches, so only the clients that fail on them do without zero-copy reads.
-        let skips_empty = partition.as_ref().is_ok_and(|partition| {
-            partition.is_compacted()
-                || (partition.was_erased() && options.empty_batches == EmptyBatches::None)
-        });
+        // Other logs have few empty batches, so only the clients that fail on them do without zero-copy reads.
+        let skips_empty = options.empty_batches == EmptyBatches::None
+            || partition.as_ref().is_ok_and(|partition| partition.is_compacted());
         let empty_batches = if skips_empty { options.empty_batches } else { EmptyBatches::All };
         Self { wanted, topic, partition, rack_followers, empty_batches }
     }

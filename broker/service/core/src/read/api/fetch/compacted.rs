@@ -1,8 +1,8 @@
-//! The part of a fetch that leaves out the empty batches of a compacted log.
+//! The part of a fetch that leaves out empty batches.
 //!
-//! The log keeps an empty batch for each run of removed ones, because Raft entries cannot be removed. Kafka has no such
-//! batches, and segmentio/kafka-go panics on two in a row. It also loses its position if a response has nothing else. So a
-//! consumer gets an empty batch only if no record follows it.
+//! Compaction and erasure leave an empty batch for removed ones, because Raft entries cannot be removed, and a mirror fills
+//! its source's gaps with them. Kafka has no such batches, and segmentio/kafka-go panics on two in a row. It also loses its
+//! position if a response has nothing else. So a consumer gets an empty batch only if no record follows it.
 
 use alluvium_formats::records::joined;
 use alluvium_protocol::ErrorCode;
@@ -17,12 +17,12 @@ use super::{FetchedPartition, PartitionRead, ReadPass};
 /// After this many bytes of empty batches, a fetch stops looking for records, and returns the last of those batches.
 const MAX_SKIPPED_BYTES: usize = 4 << 20;
 
-/// Which empty batches of a compacted log a client gets.
+/// Which empty batches a client gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EmptyBatches {
     /// For the broker's own readers, and for mirrors.
     All,
-    /// One that ends the log, so that the client's position reaches the end offset.
+    /// Of a compacted log, one that ends it, so that the client's position reaches the end offset. All of another log.
     Last,
     /// For versions of Fetch that kafka-go may send.
     None,
