@@ -276,6 +276,22 @@ pub(crate) fn start_offsets(at: &str) {
     assert_eq!(Member::join(at, "recent").take(9, 0), [(1, 1, 1)]);
 }
 
+#[test]
+#[ignore = ".ci/run cluster"]
+fn a_member_gets_only_its_part_of_a_large_batch() {
+    let broker = start(&[]);
+    let mut member = begin(&broker.bootstrap, "large", &[5000]);
+    assert_eq!(member.take(3, 1), [(0, 2, 1)]);
+
+    let request = ShareFetchRequest { share_acquire_mode: 1, ..member.next(2, &[]) };
+    let response = member.wire.call(&request, 2);
+    assert_eq!(acquired(&response), [(3, 4, 1)]);
+    let batches = response.responses[0].partitions[0].records.clone().into_bytes();
+    let sets = crate::support::batches::decode_all(batches).expect("valid batches");
+    let offsets: Vec<_> = sets.iter().flat_map(|set| &set.records).map(|record| record.offset).collect();
+    assert_eq!(offsets, [3, 4]);
+}
+
 pub(crate) fn administration(at: &str) {
     let (mut a, wire) = (begin(at, "admin", &[4, 4]), &mut Wire::open(at));
     let assert_state = |row: &str| {

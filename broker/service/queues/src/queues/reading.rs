@@ -19,7 +19,10 @@ use alluvium_service_core::{
 };
 use alluvium_tracing::{Parent, TRACEPARENT};
 use consumer_groups::share::queue::RecordMeta;
-use log_store::{RecordBatch, batch::compression::Codec, log::Waiting, producer_state::FIRST_SINGLE_USE};
+use log_store::{
+    RecordBatch, batch::compression::Codec, compaction::only_offsets, log::Waiting,
+    producer_state::FIRST_SINGLE_USE,
+};
 use replication::{Isolation, Partition};
 use siphasher::sip::SipHasher13;
 
@@ -30,6 +33,9 @@ use super::{
 
 /// Maximum number of offsets per scan. A compressed batch may contain millions.
 pub(super) const SCAN_OFFSETS: i64 = 1 << 15;
+
+/// A batch of up to this size, the default `batch.size` of Java's producer, is always delivered whole.
+const WHOLE_BATCH_BYTES: usize = 16 << 10;
 
 /// The headers that front ends add to a published message. Its timestamp is then the broker's own, unless a Kafka
 /// client has copied the record.
@@ -290,21 +296,35 @@ pub(crate) fn batches_of(
                 Err(error) if error.is_downloading && !bytes.is_empty() => break,
                 read => read?,
             };
-        bytes.reserve(size);
 
-        // Removes the records below `end` from `wanted`, and returns their offsets.
+        // Removes the records below `end` from `wanted`, and returns them.
         let mut take_below = |end: i64| {
             let count = wanted.partition_point(|record| record.offset < end);
-            wanted.split_off(..count).unwrap_or_default().iter().map(|record| record.offset)
+            wanted.split_off(..count).unwrap_or_default()
         };
         for batch in batches.iter().filter(|batch| batch.record_count() > 0) {
-            gone.extend(take_below(batch.base_offset()));
-            if take_below(batch.next_offset()).len() > 0 {
-                bytes.extend_from_slice(&batch.to_bytes());
+            gone.extend(take_below(batch.base_offset()).iter().map(|record| record.offset));
+            let in_batch = take_below(batch.next_offset());
+            if let (Some(first), Some(last)) = (in_batch.first(), in_batch.last()) {
+                let delivered = delivered_part(batch, first.offset..last.offset + 1)?;
+                bytes.extend_from_slice(&delivered.head);
+                bytes.extend_from_slice(&delivered.records);
             }
         }
-        gone.extend(take_below(next));
+        gone.extend(take_below(next).iter().map(|record| record.offset));
     }
 
     Ok(Batches { bytes, gone, unread: wanted.len() })
+}
+
+/// The batch, or only its records at `offsets` if they are a small part of a large one. Otherwise each of many workers would
+/// receive and decode all of it. A compressed batch stays whole, because cutting it costs the broker more than sending it.
+fn delivered_part(batch: &RecordBatch, offsets: Range<i64>) -> Result<RecordBatch, ServiceError> {
+    let is_small_part = batch.size() > WHOLE_BATCH_BYTES
+        && 2 * (offsets.end - offsets.start) < i64::from(batch.record_count());
+    if is_small_part && matches!(batch.header().codec(), Ok(Codec::None)) {
+        only_offsets(batch, &offsets).map_err(|error| corrupt(error.to_string()))
+    } else {
+        Ok(batch.clone())
+    }
 }
