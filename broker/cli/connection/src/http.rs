@@ -3,6 +3,7 @@
 
 mod direct;
 mod errors;
+mod registry_url;
 mod relay;
 mod request;
 
@@ -24,7 +25,6 @@ use bytes::Bytes;
 use clap::Args;
 use hyper::Uri;
 use metadata::access::Secret;
-use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::{direct::HttpConnection, errors::error_body};
 pub use self::{
     errors::{error_code, failure},
+    registry_url::RegistryUrl,
     request::{Request, encoded},
 };
 use crate::{context::Context, settings::Settings};
@@ -133,32 +134,19 @@ impl Api {
 
     /// A schema registry of any vendor. It gets only the credentials in its URL.
     pub fn of_registry(context: &Context, url: &str) -> Result<Self, Failure> {
-        // The error does not quote the URL, which may have a password.
-        let url: Uri = url.parse().unwrap_or_default();
-        let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
-            return Err(Failure::usage(
-                "URL",
-                "a registry needs a percent-encoded URL such as http://registry:8081",
-            ));
-        };
-        let (pair, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
-        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let credentials = pair.split_once(':').map(|(user, password)| Credentials {
+        let registry = RegistryUrl::new(&url.parse().unwrap_or_default(), "a registry")?;
+        let pair = registry.credentials.as_deref().and_then(|pair| pair.split_once(':'));
+        let credentials = pair.map(|(user, password)| Credentials {
             mechanism: Mechanism::Plain,
-            user: decoded(user),
-            secret: Secret(decoded(password).into()),
+            user: user.to_owned(),
+            secret: Secret(password.to_owned().into()),
             tokens: None,
         });
 
-        let tls = (scheme == "https").then(tls::ClientTls::default);
+        let tls = (registry.bare.scheme_str() == Some("https")).then(tls::ClientTls::default);
         let settings =
             Settings { tls, credentials, timeout_ms: context.settings.timeout_ms, ..Settings::default() };
-        let bare = format!("{scheme}://{host}{}", url.path()).parse();
-        Self::new(
-            &settings,
-            vec![bare.map_err(|error| Failure::usage("URL", format!("{host}: {error}")))?],
-            None,
-        )
+        Self::new(&settings, vec![registry.bare], None)
     }
 
     /// Uses only the Kafka port. Returns `None` for Kafka, which does not serve the API.

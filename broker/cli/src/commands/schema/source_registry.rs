@@ -7,13 +7,12 @@ use std::{
     time::Duration,
 };
 
-use alluvium_cli_connection::http::encoded;
+use alluvium_cli_connection::http::{RegistryUrl, encoded};
 use alluvium_cli_terminal::notice::warn;
 use alluvium_client::failure::{Exit, Failure};
 use alluvium_schemas::registry::is_in_context;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use hyper::Uri;
-use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
@@ -60,21 +59,15 @@ pub(super) struct Config {
 impl SourceRegistry {
     /// `credentials` take precedence over those in the URL.
     pub(super) fn new(url: &Uri, credentials: Option<String>) -> Result<Self, Failure> {
-        let (Some(scheme @ ("http" | "https")), Some(authority)) = (url.scheme_str(), url.authority()) else {
-            return Err(Failure::usage("--from", "--from needs a URL such as http://registry:8081"));
-        };
-
-        let (in_url, host) = match authority.as_str().rsplit_once('@') {
-            Some((user, host)) => (Some(percent_decode_str(user).decode_utf8_lossy().into_owned()), host),
-            None => (None, authority.as_str()),
-        };
-        let authorization =
-            credentials.or(in_url).map(|pair| format!("Basic {}", BASE64_STANDARD.encode(pair)));
+        let registry = RegistryUrl::new(url, "--from")?;
+        let authorization = credentials
+            .or(registry.credentials)
+            .map(|pair| format!("Basic {}", BASE64_STANDARD.encode(pair)));
 
         let config = alluvium_security::tls::web_client().http_status_as_error(false).max_redirects(0);
         Ok(Self {
             agent: config.timeout_global(Some(TIMEOUT)).build().new_agent(),
-            url: format!("{scheme}://{host}{}", url.path().trim_end_matches('/')),
+            url: registry.bare.to_string().trim_end_matches('/').to_owned(),
             authorization,
         })
     }
