@@ -86,6 +86,31 @@ fn a_copy_between_clusters_brings_versions_in_order_and_references() {
 
 #[test]
 #[ignore = ".ci/run cluster"]
+fn a_reference_of_an_older_record_does_not_become_the_latest_version() {
+    let (here, there) = two_clusters();
+    let cents = json!({"name": "cents", "type": "int"});
+    for fields in [json!([cents]), json!([cents, {"name": "unit", "type": "string", "default": "EUR"}])] {
+        register(
+            &here.http,
+            "money",
+            &json!({"type": "record", "name": "Money", "fields": fields}).to_string(),
+        );
+    }
+    for version in [2, 1] {
+        let references = json!([{"name": "Money", "subject": "money", "version": version}]);
+        let body = json!({"schema": avro(&["total:Money"]), "references": references});
+        ok(&here.http, "POST /subjects/orders-value/versions", body);
+        run_ok(&here.bootstrap, r#"produce orders {"total":{"cents":5}} --schema latest"#, "");
+    }
+
+    let home = home_with(&[("there", &there.bootstrap)]);
+    home.run(&format!("alluvium topic copy orders orders -B {} --to-profile there", here.bootstrap)).exits(0);
+    assert_eq!(decoded(&there, "orders"), decoded(&here, "orders"));
+    assert!(get(&there.http, "subjects/money/versions/latest")["schema"].to_string().contains("unit"));
+}
+
+#[test]
+#[ignore = ".ci/run cluster"]
 fn a_copy_within_a_cluster_registers_the_subject_of_a_validating_target() {
     let broker = start();
     run_ok(&broker.bootstrap, "topic create orders -p 1", "");
@@ -186,6 +211,13 @@ fn a_copy_goes_to_kafka_and_back_with_a_separate_registry() {
         .says("--to-registry");
     assert_continues(&home, "here", "kafka", &format!("--to-registry {}", registry.http));
     assert_eq!(get(&registry.http, "subjects/narrow-value/versions/latest")["id"], 3);
+
+    // Here, ID 3 means a schema that does not even decode the records.
+    register(&here.http, "users-value", &avro(&["name:string"]));
+    register(&here.http, "places-value", &avro(&["city:string", "street:string"]));
+    home.run("alluvium topic copy narrow back --from-profile kafka --to-profile here")
+        .exits(1)
+        .says("--from-registry");
 
     let back = format!(
         "alluvium topic copy narrow back --from-profile kafka --to-profile here --from-registry {}",

@@ -64,7 +64,7 @@ pub(crate) struct Registered {
     pub(crate) versions: Vec<SubjectVersion>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, PartialEq, Eq, Hash)]
 pub(crate) struct SubjectVersion {
     pub(crate) subject: String,
     pub(crate) version: i32,
@@ -188,27 +188,33 @@ impl<'a> SchemaIds<'a> {
     }
 }
 
+/// A schema in a list of the registry.
+#[derive(Deserialize)]
+struct Listed {
+    id: i32,
+}
+
 /// 0 if the user sees no schema.
 async fn highest_id(api: &Api) -> Result<i32, Failure> {
-    let Some(listed) = find::<Value>(api, "schemas?limit=1&deleted=true".to_owned()).await? else {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Described {
+        max_id: Option<i32>,
+    }
+
+    let Some(listed) = find::<Vec<Listed>>(api, "schemas?limit=1&deleted=true".to_owned()).await? else {
         return Ok(i32::MAX);
     };
-    let Some(any) = listed[0]["id"].as_i64() else { return Ok(0) };
-    let described =
-        find::<Value>(api, format!("schemas/ids/{any}?fetchMaxId=true")).await?.unwrap_or_default();
-    Ok(i32::deserialize(&described["maxId"]).unwrap_or(i32::MAX))
+    let Some(any) = listed.first() else { return Ok(0) };
+    let described: Option<Described> = find(api, format!("schemas/ids/{}?fetchMaxId=true", any.id)).await?;
+    Ok(described.and_then(|described| described.max_id).unwrap_or(i32::MAX))
 }
 
 async fn fetch(api: &Api, key: SchemaKey) -> Result<Option<Registered>, Failure> {
-    #[derive(Deserialize)]
-    struct InContext {
-        id: i32,
-    }
-
     let id = match key {
         SchemaKey::Id(id) => id,
         SchemaKey::Guid(guid) => {
-            let ids: Option<Vec<InContext>> = find(api, format!("schemas/guids/{guid}/ids")).await?;
+            let ids: Option<Vec<Listed>> = find(api, format!("schemas/guids/{guid}/ids")).await?;
             let Some(first) = ids.iter().flatten().next() else { return Ok(None) };
             first.id
         }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{Job, checkpoint::Plan, reader::Selected};
 use crate::commands::schema::{
-    ids::{Registered, SchemaIds, find},
+    ids::{Registered, SchemaIds, SubjectVersion, find},
     registry::{get, versions_path},
 };
 
@@ -122,13 +122,17 @@ impl<'a> Schemas<'a> {
     /// Fails if a part that has no schema as far as the source's registry tells would get one at the target.
     async fn require_no_meaning(&mut self, selected: &Selected, part: Part) -> Result<(), Failure> {
         let parts = Parts::from(&selected.record);
-        let Some(key @ SchemaKey::Id(_)) = parts.schema_key(part).filter(|_| !self.is_one_registry) else {
+        let Some(key @ SchemaKey::Id(_)) = parts.schema_key(part) else { return Ok(()) };
+        if self.is_one_registry {
             return Ok(());
-        };
+        }
+
         self.target.prepare([parts]).await?;
-        let is_misread = self.target.schema_of(&self.job.topics.target.name, parts, part).is_some();
         let is_taken = self.target.look_up(key).await?.is_some();
+        // Without the source's registry, nothing says that a value is only binary data.
         let is_unchecked = part == Part::Value && self.source.api().await?.is_none();
+        let is_misread = (is_taken && is_unchecked)
+            || self.target.schema_of(&self.job.topics.target.name, parts, part).is_some();
         if !is_misread && (self.has_warned || !(is_taken || is_unchecked)) {
             return Ok(());
         }
@@ -170,8 +174,7 @@ impl<'a> Schemas<'a> {
             references: HashMap::new(),
         };
         let own = schema.version_for(&topics.source.name, part).or(schema.versions.first());
-        let own = own.map(|own| (own.subject.as_str(), own.version));
-        let version = match registries.register_in_order(&subject, &schema.document, own).await {
+        let version = match registries.register_for_records(&subject, &schema.document, own).await {
             Ok(version) => version,
             Err(cause) => {
                 let message =
@@ -216,59 +219,34 @@ fn target_subject(schema: &Registered, part: Part, source: &str, target: &str) -
     }
 }
 
+struct Brought {
+    version: Version,
+    /// Whether it has become the latest version, although it is no successor of the one that was.
+    displaces_latest: bool,
+}
+
 struct Registries<'a> {
     source: &'a Api,
     target: &'a Api,
     is_one: bool,
     /// The target's number for each version that has been brought because a schema references it.
-    references: HashMap<(String, i32), i32>,
+    references: HashMap<SubjectVersion, i32>,
 }
 
 impl Registries<'_> {
-    /// Registers a schema after the earlier versions of its subject at the source, `own`. An older record may follow,
-    /// whose schema would otherwise become the latest version.
+    /// Registers the schema of records, which is `own` at the source.
     ///
     /// A schema that is no successor of the subject's latest version is soft-deleted at once. Its records can then be
     /// decoded and validated, and the target's producers keep their schema.
-    async fn register_in_order(
+    async fn register_for_records(
         &mut self,
         subject: &str,
         document: &Value,
-        own: Option<(&str, i32)>,
+        own: Option<&SubjectVersion>,
     ) -> Result<Version, Failure> {
         let body = self.body_of(document, 0).await?;
-        let latest: Option<Version> = find(self.target, versions_path(subject) + "/latest").await?;
-        if latest.is_some()
-            && let Some(found) = self.look_up(subject, &body).await?
-        {
-            return Ok(found);
-        }
-
-        let mut is_successor = latest.is_none();
-        let mut missing = Vec::new();
-        if let Some((own_subject, own_number)) = own {
-            let path = versions_path(own_subject);
-            let live: Vec<i32> = find(self.source, path.clone()).await?.unwrap_or_default();
-            let all: Vec<i32> = find(self.source, path + "?deleted=true").await?.unwrap_or_default();
-            for number in all.into_iter().filter(|number| *number < own_number).rev() {
-                let earlier = self.read(own_subject, number, 0).await?;
-                if latest.is_some()
-                    && let Some(found) = self.look_up(subject, &earlier).await?
-                {
-                    is_successor |= latest.is_some_and(|latest| latest.version == found.version);
-                    break;
-                }
-                missing.extend(live.contains(&number).then_some(earlier));
-            }
-        }
-
-        if is_successor {
-            for earlier in missing.iter().rev() {
-                self.register(subject, earlier).await?;
-            }
-        }
-        let version = self.register(subject, &body).await?;
-        if !is_successor {
+        let Brought { version, displaces_latest } = self.register_in_order(subject, &body, own, 0).await?;
+        if displaces_latest {
             let path = format!("{}/{}", versions_path(subject), version.version);
             self.target.call(subject, Request::at_root(Method::DELETE, path)).await.map_err(|failure| {
                 let message = format!(
@@ -279,6 +257,68 @@ impl Registries<'_> {
             })?;
         }
         Ok(version)
+    }
+
+    /// Registers a schema after the earlier versions of its subject at the source, `own`. An older record may follow,
+    /// whose schema would otherwise become the latest version.
+    async fn register_in_order(
+        &mut self,
+        subject: &str,
+        body: &str,
+        own: Option<&SubjectVersion>,
+        depth: usize,
+    ) -> Result<Brought, Failure> {
+        let latest: Option<Version> = find(self.target, versions_path(subject) + "/latest").await?;
+        if latest.is_some()
+            && let Some(version) = self.look_up(subject, body).await?
+        {
+            return Ok(Brought { version, displaces_latest: false });
+        }
+
+        let mut is_successor = latest.is_none();
+        let mut missing = Vec::new();
+        if let Some(own) = own {
+            let path = versions_path(&own.subject);
+            let live: Vec<i32> = find(self.source, path.clone()).await?.unwrap_or_default();
+            let all: Vec<i32> = find(self.source, path + "?deleted=true").await?.unwrap_or_default();
+            for number in all.into_iter().filter(|number| *number < own.version).rev() {
+                let earlier = self.read(&own.subject, number, depth).await?;
+                if let Some(latest) = latest
+                    && let Some(found) = self.look_up(subject, &earlier).await?
+                {
+                    is_successor = latest.version == found.version;
+                    break;
+                }
+                if live.contains(&number) {
+                    missing.push(earlier);
+                }
+            }
+        }
+
+        if is_successor {
+            for earlier in missing.iter().rev() {
+                self.register(subject, earlier).await?;
+            }
+        }
+        Ok(Brought { version: self.register(subject, body).await?, displaces_latest: !is_successor })
+    }
+
+    /// The target's number for a version that a schema references. Such a version cannot be soft-deleted.
+    async fn bring_reference(&mut self, reference: SubjectVersion, depth: usize) -> Result<i32, Failure> {
+        if let Some(known) = self.references.get(&reference) {
+            return Ok(*known);
+        }
+        let subject = &reference.subject;
+        let body = self.read(subject, reference.version, depth).await?;
+        let brought = self.register_in_order(subject, &body, Some(&reference), depth).await?;
+        if brought.displaces_latest {
+            warn(format!(
+                "version {} of {subject} is referenced, and so has become the latest version at the target",
+                reference.version
+            ));
+        }
+        self.references.insert(reference, brought.version.version);
+        Ok(brought.version.version)
     }
 
     /// The request that registers a version of the source.
@@ -299,18 +339,12 @@ impl Registries<'_> {
         let references = Option::<Vec<Reference>>::deserialize(&document["references"]);
         let mut references = references.map_err(|error| malformed(error.to_string()))?.unwrap_or_default();
 
-        let to_bring = if self.is_one { &mut [] } else { &mut references[..] };
-        for Reference { subject, version, .. } in to_bring {
-            let key = (subject.clone(), *version);
-            if !self.references.contains_key(&key) {
-                let body = self.read(subject, *version, depth + 1).await?;
-                let brought = match self.look_up(subject, &body).await? {
-                    Some(found) => found,
-                    None => self.register(subject, &body).await?,
-                };
-                self.references.insert(key.clone(), brought.version);
+        if !self.is_one {
+            for reference in &mut references {
+                let at_source =
+                    SubjectVersion { subject: reference.subject.clone(), version: reference.version };
+                reference.version = self.bring_reference(at_source, depth + 1).await?;
             }
-            *version = self.references[&key];
         }
 
         let fields =
