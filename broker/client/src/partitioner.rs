@@ -48,15 +48,15 @@ impl Partitioner {
     }
 
     /// The partitioners that put a topic's newest keys where they are: all of them if it has no keys. Judges by what
-    /// it has read after `patience`; `None` if that is nothing.
+    /// it has read after `time_limit`; `None` if that is nothing.
     pub async fn fitting(
         client: &Arc<Client>,
         topic: &Arc<str>,
         partition_count: i32,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Result<Option<Vec<Self>>, Failure> {
         let mut sample = BTreeSet::new();
-        match timeout(patience, read_sample(client, topic, partition_count, &mut sample)).await {
+        match timeout(time_limit, read_sample(client, topic, partition_count, &mut sample)).await {
             Ok(read) => read?,
             Err(_) if sample.is_empty() => return Ok(None),
             Err(_) => {}

@@ -309,6 +309,7 @@ fn source_of(response: Value) -> Result<(i32, Arc<Source>), String> {
 
     let Described { id, schema_type, schema, references } = serde_json::from_value(response)
         .map_err(|error| format!("the registry's response is malformed: {error}"))?;
-    let (format, references) = (schema_type.unwrap_or_default(), references.unwrap_or_default());
+    let format = schema_type.unwrap_or_default();
+    let references = references.unwrap_or_default();
     Ok((id, Arc::new(Source { format, text: schema, references })))
 }

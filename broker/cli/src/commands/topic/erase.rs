@@ -167,8 +167,8 @@ async fn erase(api: &Api, request: &EraseRequest, consent: &Consent) -> Result<E
     let search = search(api, &item, request).await?;
     for matches in &search.topics {
         for record in &matches.undecided.records {
-            let (topic, partition, offset) = (&matches.topic, record.partition, record.offset);
-            notice::warn(format!("{topic}-{partition} at offset {offset} is undecided: {}", record.reason));
+            let partition = format!("{}-{}", matches.topic, record.partition);
+            notice::warn(format!("{partition} at offset {} is undecided: {}", record.offset, record.reason));
         }
     }
     if search.state != SearchState::Complete {

@@ -135,7 +135,9 @@ impl PartitionSearch<'_> {
                 found.push(epoch, offset..offset + 1);
                 found.records += 1;
                 let Some(related) = &mut found.related else { return };
-                if let Some(hash) = key_hash.filter(|_| !uncommitted.contains(offset)) {
+                if let Some(hash) = key_hash
+                    && !uncommitted.contains(offset)
+                {
                     related.keys.insert(hash, if self.topic.config.has_jobs { i64::MAX } else { offset });
                 } else {
                     related.single.insert(offset);

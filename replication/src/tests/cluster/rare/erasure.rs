@@ -15,7 +15,7 @@ use crate::{Partition, lock};
 
 /// The keys that all producers use, in transactions too.
 const COMMON_KEYS: u64 = 6;
-const PATIENCE: Duration = Duration::from_secs(120);
+const ERASURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The offsets in a compacted log that have no record of another key. A replica that is compacted less may have the key's
 /// earlier values in the leader's holes.
@@ -124,7 +124,7 @@ impl History {
         let begun = Instant::now();
         while self.is_erasing().await {
             let erasures = self.cluster.elected().await.metadata().erasures.clone();
-            assert!(begun.elapsed() < PATIENCE, "seed {seed}: an erasure does not end: {erasures:?}");
+            assert!(begun.elapsed() < ERASURE_TIMEOUT, "seed {seed}: an erasure does not end: {erasures:?}");
             sleep_ms(200).await;
         }
 

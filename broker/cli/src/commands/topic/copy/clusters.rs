@@ -60,7 +60,8 @@ impl<'a> Clusters<'a> {
         }
 
         let source = Client::connect(&source_profile.as_ref().unwrap_or(context).settings).await?;
-        let (mut target, mut are_same) = (Arc::clone(&source), true);
+        let mut target = Arc::clone(&source);
+        let mut are_same = true;
         if arguments.has_profile() {
             target = Client::connect(&target_profile.as_ref().unwrap_or(context).settings).await?;
             are_same = is_one_cluster(&source, &target).await?;

@@ -22,7 +22,7 @@ fn parse(text: &str) -> Result<Vec<String>, String> {
         let quoted = line.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
         if let Some(key) = quoted.filter(|key| !key.replace("\"\"", "").contains('"')) {
             keys.push(key.replace("\"\"", "\""));
-        } else if let Some(separator) = line.chars().find(|it| SEPARATORS.contains(it))
+        } else if let Some(separator) = line.chars().find(|character| SEPARATORS.contains(character))
             && !line.starts_with('{')
         {
             return Err(format!(
