@@ -13,8 +13,9 @@ use super::{ARCHITECTURE, repository};
 /// The most lines in the `src` of a crate under `broker`. A change compiles its whole crate again.
 const MAX_LINES: usize = 37_000;
 
-/// The members that the diagram leaves out: those of the tests, and the stand-in for a third-party crate.
-const UNLISTED_FOLDERS: [&str; 2] = ["tests/", "replication/base2histogram"];
+/// The members that the diagram leaves out: those of the tests, and the stand-ins for third-party crates.
+const UNLISTED_FOLDERS: [&str; 3] =
+    ["tests/", "replication/base2histogram", "replication/tracing-attributes"];
 
 /// The folder of each crate, and the folders of the workspace's crates in its `[dependencies]`.
 type Graph = BTreeMap<String, Vec<String>>;
