@@ -18,7 +18,7 @@ use super::{
     adapters::{log::RaftLog, network::Peers, state_machine::StateMachine},
     ended,
 };
-use crate::{Partition, ReplicationError, tasks};
+use crate::{Partition, ReplicationError, raft::runtime::STATE_MACHINE_SLOTS, tasks};
 
 /// The initial voters of a new Raft group take turns to initialize it. If the group is still uninitialized after this
 /// long, the next voter tries.
@@ -264,6 +264,7 @@ fn raft_config(timing: &Timing) -> Config {
         max_payload_entries: 1 << 40,
         // The memory budget of the clients limits the proposals, and the queue allocates only what it holds.
         api_channel_size: Some(1 << 28),
+        state_machine_channel_size: Some(STATE_MACHINE_SLOTS as u64),
         ..Config::default()
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use openraft::{OptionalSend, async_runtime::AsyncRuntime};
 use openraft_rt_tokio::TokioRuntime;
 
+pub(crate) use self::queue::STATE_MACHINE_SLOTS;
 use self::{queue::LeanQueue, watch::LeanWatch};
 use crate::tasks;
 

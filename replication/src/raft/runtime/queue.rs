@@ -22,6 +22,12 @@ use crate::lock;
 /// The queue shrinks to this capacity when the receiver goes idle.
 const KEPT_SLOTS: usize = 16;
 
+/// The capacity of a Raft task's queue to its state machine. openraft's other queues have other capacities.
+///
+/// The Raft task yields after it sends on this queue. The state machine then applies the entries at once, and its result
+/// is ready within the Raft task's current turn. A turn of its own would publish all metrics once more.
+pub(crate) const STATE_MACHINE_SLOTS: usize = 1000;
+
 /// An MPSC channel that allocates slots on demand.
 pub(crate) struct LeanQueue;
 
@@ -80,7 +86,7 @@ impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
                     }
                     state.messages.push_back(message);
                     unlock_and_wake_receiver(state);
-                    return Ok(());
+                    break;
                 }
 
                 // Create the future under the lock, so that no notification is missed.
@@ -88,6 +94,11 @@ impl<T: OptionalSend> MpscSender<LeanQueue, T> for Sender<T> {
             };
             has_room.await;
         }
+
+        if self.0.capacity == STATE_MACHINE_SLOTS {
+            let_woken_tasks_run().await;
+        }
+        Ok(())
     }
 
     fn downgrade(&self) -> WeakSender<T> {
@@ -110,6 +121,18 @@ impl<T> Drop for Sender<T> {
             unlock_and_wake_receiver(state);
         }
     }
+}
+
+/// Continues after the tasks that are already woken. `tokio::task::yield_now` would also wait for a poll of the sockets.
+fn let_woken_tasks_run() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    poll_fn(move |context| {
+        if mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
 }
 
 /// Releases the lock first, so that the woken receiver does not block on it.
