@@ -22,6 +22,7 @@ use std::{
 use futures_util::stream::{self, Stream};
 use log_store::{
     Entry, Log, LogId, LogStoreError, Threshold, Vote,
+    batch::HEADER_BYTES,
     compaction::follow,
     log::{EntryHead, QueuedWrite},
     wal::WalRecord,
@@ -50,6 +51,9 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: Threshold<u64> = Threshold::new("replication read", 256..=1 << 20);
+/// About how many entries such a read takes from the log. Both nodes handle a request's entries without a pause, so
+/// thousands of tiny batches would hold up their producers.
+const REPLICATION_ENTRIES: u64 = 384;
 /// Replaces `REPLICATION_BYTES` for non-sequential reads. Such a read follows a request that has failed or was rejected.
 /// The next request may fail too, so it is kept small.
 const PROBE_BYTES: Threshold<u64> = Threshold::new("probe read", 1..=16 << 10);
@@ -67,6 +71,8 @@ pub(crate) struct RaftLog {
     /// The index at which the last read for replication ended. This is per follower, because openraft creates one log
     /// reader for each.
     read_upto: Option<u64>,
+    /// The average size of the entries in the last read. The log limits a read only by its bytes.
+    entry_bytes: u64,
     probes: Probes,
     /// Stores no-op (`Blank`) entries as one-record batches, so that openraft's storage test suite also exercises the
     /// batch code.
@@ -82,6 +88,7 @@ impl RaftLog {
         Self {
             partition,
             read_upto: None,
+            entry_bytes: u64::MAX,
             probes: Probes::default(),
             #[cfg(test)]
             blank_as_batch: false,
@@ -290,6 +297,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         let max_bytes = if is_sequential { REPLICATION_BYTES.get() } else { PROBE_BYTES.get() };
         let cached = self.partition.take_unsent(range.clone(), max_bytes);
         let read = if cached.is_empty() {
+            let max_bytes = max_bytes.min(self.entry_bytes.saturating_mul(REPLICATION_ENTRIES));
             Box::pin(self.read(range, max_bytes, is_sequential)).await
         } else {
             Ok(cached.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect())
@@ -312,6 +320,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
 
         let entries = to_replicated(&log, stored)?;
         self.read_upto = Some(entries.last().map_or(start, |last| last.log_id.index + 1));
+        let bytes: usize = entries.iter().map(|entry| entry.payload.size()).sum();
+        self.entry_bytes = bytes.div_ceil(entries.len().max(1)).max(HEADER_BYTES) as u64;
         Ok(entries)
     }
 

@@ -9,6 +9,7 @@ use std::{
     alloc::{GlobalAlloc, Layout},
     cell::Cell,
     future::poll_fn,
+    sync::Arc,
 };
 
 use futures_util::{
@@ -16,10 +17,12 @@ use futures_util::{
     future::{BoxFuture, join_all},
 };
 use mimalloc::MiMalloc;
+use openraft::RaftLogReader;
 
 use super::{Cluster, Mutation, on_virtual_time, sleep_ms};
 use crate::{
     metadata::{Configs, MetadataError},
+    partition::adapters::log::RaftLog,
     tests::batch,
 };
 
@@ -67,6 +70,13 @@ pub(crate) fn counted<T>(name: &'static str, mut task: BoxFuture<'static, T>) ->
     })
 }
 
+async fn use_large_segments(cluster: &Cluster) {
+    let large = Configs::from([("segment.bytes".to_owned(), (50 << 20).to_string())]);
+    let topic = cluster.topics[0].id;
+    cluster.elected().await.alter_topic(topic, |_| Ok::<_, MetadataError>(large)).await.unwrap();
+    sleep_ms(1000).await;
+}
+
 /// The task wakeups, allocations and allocated bytes per batch, if a producer sends `together` batches at a time.
 fn costs(nodes: i32, together: usize) -> [usize; 3] {
     const TURNS: usize = 40;
@@ -74,10 +84,7 @@ fn costs(nodes: i32, together: usize) -> [usize; 3] {
     on_virtual_time(async {
         let cluster = Cluster::found(1, nodes, Mutation::None).await;
         cluster.network.corrupt_no_frames();
-        let large = Configs::from([("segment.bytes".to_owned(), (50 << 20).to_string())]);
-        let topic = cluster.topics[0].id;
-        cluster.elected().await.alter_topic(topic, |_| Ok::<_, MetadataError>(large)).await.unwrap();
-        sleep_ms(1000).await;
+        use_large_segments(&cluster).await;
         let leader = cluster.wait_for_leader(0).await;
         let batch = batch(&[&"x".repeat(BATCH_BYTES)]);
         // The first pass warms up.
@@ -105,4 +112,28 @@ fn a_batch_needs_few_wakeups_allocations_and_copies() {
         let is_within = costs.iter().zip(limits).all(|(cost, limit)| *cost <= limit);
         assert!(is_within, "{nodes} nodes, {together} batches at a time: {costs:?} exceeds {limits:?}");
     }
+}
+
+#[test]
+fn a_follower_gets_tiny_batches_a_few_hundred_at_a_time() {
+    on_virtual_time(async {
+        let cluster = Cluster::found(1, 1, Mutation::None).await;
+        use_large_segments(&cluster).await;
+        let leader = cluster.wait_for_leader(0).await;
+        let mut next = leader.log().last_log_id().unwrap().index + 1;
+        let end = next + 2000;
+        let results = join_all((next..end).map(|_| leader.append_committed(batch(&["x"])))).await;
+        assert!(results.iter().all(Result::is_ok));
+
+        let mut log = RaftLog::new(Arc::clone(&leader));
+        let mut counts = Vec::new();
+        while next < end {
+            let entries = log.limited_get_log_entries(next, end).await.unwrap();
+            next = entries.last().unwrap().log_id.index + 1;
+            counts.push(entries.len());
+        }
+        let most = counts.iter().max().unwrap();
+        assert!((300..500).contains(most), "{counts:?}");
+        cluster.end().await;
+    });
 }
