@@ -9,7 +9,7 @@ use alluvium_protocol::{
         describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, RequestGroup, ResponsePartition},
         find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse},
         list_groups::{ListGroupsRequest, ListedGroup},
-        offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup},
+        offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchResponse},
         share_group_describe::{DescribedGroup, ShareGroupDescribeRequest},
     },
 };
@@ -291,15 +291,11 @@ impl Client {
             groups: vec![listed],
             require_stable: false,
         };
-        let response = self
-            .request_coordinator(group, &request, |response| {
-                response.groups.first().map_or(response.error_code, |group| group.error_code)
-            })
-            .await?;
+        let response = self.request_coordinator(group, &request, offset_fetch_error).await?;
 
         let mut committed = BTreeMap::new();
-        let mut add = |topic: &Arc<str>, partition, error_code, offset, metadata: Option<Str>| {
-            if error_code == 0 && offset >= 0 {
+        let mut add = |topic: &Arc<str>, partition, offset, metadata: Option<Str>| {
+            if offset >= 0 {
                 let key = TopicPartition { topic: Arc::clone(topic), partition };
                 committed.insert(key, (offset, metadata.unwrap_or_default()));
             }
@@ -307,15 +303,61 @@ impl Client {
         for topic in response.topics {
             let name = Arc::from(&*topic.name);
             for found in topic.partitions {
-                add(&name, found.partition_index, found.error_code, found.committed_offset, found.metadata);
+                add(&name, found.partition_index, found.committed_offset, found.metadata);
             }
         }
         for topic in response.groups.into_iter().flat_map(|group| group.topics) {
             let name = Arc::from(&*topic.name);
             for found in topic.partitions {
-                add(&name, found.partition_index, found.error_code, found.committed_offset, found.metadata);
+                add(&name, found.partition_index, found.committed_offset, found.metadata);
             }
         }
         Ok(committed)
+    }
+}
+
+/// The first error in the response, or 0. A partition's error counts too, because its offset is then unknown.
+fn offset_fetch_error(response: &OffsetFetchResponse) -> i16 {
+    let mut codes = vec![response.error_code];
+    for topic in &response.topics {
+        codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
+    }
+    for group in &response.groups {
+        codes.push(group.error_code);
+        for topic in &group.topics {
+            codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
+        }
+    }
+    codes.into_iter().find(|code| *code != 0).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use alluvium_protocol::{
+        ErrorCode,
+        messages::offset_fetch::{
+            OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+            OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+        },
+    };
+
+    use super::*;
+
+    #[test]
+    fn an_offset_with_an_error_is_not_taken_for_a_missing_one() {
+        let error_code = ErrorCode::UnstableOffsetCommit.number();
+        assert_eq!(offset_fetch_error(&OffsetFetchResponse::default()), 0);
+
+        let failed = OffsetFetchResponsePartition { error_code, ..Default::default() };
+        let partitions = vec![OffsetFetchResponsePartition::default(), failed];
+        let topics = vec![OffsetFetchResponseTopic { partitions, ..Default::default() }];
+        let of_one_group = OffsetFetchResponse { topics, ..Default::default() };
+        assert_eq!(offset_fetch_error(&of_one_group), error_code);
+
+        let partitions = vec![OffsetFetchResponsePartitions { error_code, ..Default::default() }];
+        let topics = vec![OffsetFetchResponseTopics { partitions, ..Default::default() }];
+        let groups = vec![OffsetFetchResponseGroup { topics, ..Default::default() }];
+        let of_groups = OffsetFetchResponse { groups, ..Default::default() };
+        assert_eq!(offset_fetch_error(&of_groups), error_code);
     }
 }
