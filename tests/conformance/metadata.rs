@@ -221,7 +221,7 @@ fn internal_topics_are_marked() {
         std::thread::sleep(Duration::from_millis(10));
     }
     let internal = describe(&mut wire, "__consumer_offsets");
-    assert!(internal.is_internal && internal.error_code == 0 && internal.partitions.len() == 50);
+    assert!(internal.is_internal && internal.error_code == 0 && internal.partitions.len() == 12);
     let name = fresh("ordinary");
     create(&mut wire, &name, 1, &[]);
     assert!(!describe(&mut wire, &name).is_internal);

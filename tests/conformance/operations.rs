@@ -504,7 +504,7 @@ fn default_replication_factor_is_kept_or_rejected() {
     create(&mut wire, "numbered", 1, &[]);
     eventually("the offsets topic is created", || {
         let offsets = wire.call(&named(&["__consumer_offsets"]), 12).topics.remove(0);
-        (offsets.error_code, offsets.partitions.len()) == (0, 50)
+        (offsets.error_code, offsets.partitions.len()) == (0, 12)
     });
 }
 

@@ -494,10 +494,10 @@ fn internal_topics_take_writes_from_the_admin_client_alone() {
     // Use an unknown key version, so that the coordinator skips the record.
     builder.append(now(), Some(&[0x7f, 0xff]), Some(b"v"), &[]);
     let records = builder.build().to_bytes();
-    let response = produce(&mut wire, 9, "__consumer_offsets", Uuid::nil(), 49, records.clone());
+    let response = produce(&mut wire, 9, "__consumer_offsets", Uuid::nil(), 11, records.clone());
     assert_eq!(code(&response), ErrorCode::InvalidTopicException);
     let mut admin = Wire::open_as(shared(), "__admin_client");
-    assert_eq!(produce(&mut admin, 9, "__consumer_offsets", Uuid::nil(), 49, records).error_code, 0);
+    assert_eq!(produce(&mut admin, 9, "__consumer_offsets", Uuid::nil(), 11, records).error_code, 0);
 }
 
 /// A transactional batch is rejected if the request has no transactional ID.

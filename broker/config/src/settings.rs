@@ -713,8 +713,9 @@ pub const SETTINGS: &[Setting] = &[
     fixed(
         "offsets.topic.num.partitions",
         integer(1, 10_000),
-        "50",
-        "The number of partitions of __consumer_offsets. It cannot change once the topic exists.",
+        "12",
+        "The number of partitions of __consumer_offsets. At most this many nodes coordinate groups, and with fewer \
+         partitions a commit costs less. It cannot change once the topic exists.",
     ),
     no_effect(
         "offsets.topic.replication.factor",

@@ -21,7 +21,7 @@ _DEFAULTS = {
     "http.listen": "127.0.0.1:0",
     "amqp.listen": "127.0.0.1:0",
     "mqtt.listen": "127.0.0.1:0",
-    # The first group and the first transaction would each wait for 50 partitions.
+    # The first group and the first transaction would each wait for many partitions.
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
 }

@@ -350,7 +350,7 @@ fn coordinators_stop_when_their_topic_is_deleted() {
     with_broker(Duration::ZERO, async |broker| {
         topics::create_with_defaults(broker, CONSUMER_OFFSETS).await.expect("the offsets topic");
         broker.state::<Groups>().load(broker);
-        assert_eq!(broker.state::<Groups>().coordinators.len(), 50);
+        assert_eq!(broker.state::<Groups>().coordinators.len(), 12);
         let topics = vec![TopicRef::named(CONSUMER_OFFSETS.into())];
         assert!(
             delete_topics(broker, &client(), topics, MutationOptions::default(), false).await.results[0]
