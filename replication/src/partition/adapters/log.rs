@@ -51,9 +51,9 @@ use crate::{
 
 /// Number of bytes that one read for replication loads into memory.
 const REPLICATION_BYTES: Threshold<u64> = Threshold::new("replication read", 256..=1 << 20);
-/// About how many entries such a read takes from the log. Both nodes handle a request's entries without a pause, so
-/// thousands of tiny batches would hold up their producers.
-const REPLICATION_ENTRIES: u64 = 384;
+/// The most entries from the log in one request. Both nodes handle a request without a pause, so thousands of tiny
+/// batches would hold up their producers.
+const REPLICATION_ENTRIES: usize = 384;
 /// Replaces `REPLICATION_BYTES` for non-sequential reads. Such a read follows a request that has failed or was rejected.
 /// The next request may fail too, so it is kept small.
 const PROBE_BYTES: Threshold<u64> = Threshold::new("probe read", 1..=16 << 10);
@@ -71,7 +71,7 @@ pub(crate) struct RaftLog {
     /// The index at which the last read for replication ended. This is per follower, because openraft creates one log
     /// reader for each.
     read_upto: Option<u64>,
-    /// The average size of the entries in the last read. The log limits a read only by its bytes.
+    /// The average size of the entries in the last read, so that the next one reads little more than it sends.
     entry_bytes: u64,
     probes: Probes,
     /// Stores no-op (`Blank`) entries as one-record batches, so that openraft's storage test suite also exercises the
@@ -297,8 +297,12 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         let max_bytes = if is_sequential { REPLICATION_BYTES.get() } else { PROBE_BYTES.get() };
         let cached = self.partition.take_unsent(range.clone(), max_bytes);
         let read = if cached.is_empty() {
-            let max_bytes = max_bytes.min(self.entry_bytes.saturating_mul(REPLICATION_ENTRIES));
-            Box::pin(self.read(range, max_bytes, is_sequential)).await
+            let max_bytes = max_bytes.min(self.entry_bytes.saturating_mul(REPLICATION_ENTRIES as u64));
+            let mut read = Box::pin(self.read(range, max_bytes, is_sequential)).await;
+            if let Ok(stored) = &mut read {
+                stored.truncate(REPLICATION_ENTRIES);
+            }
+            read
         } else {
             Ok(cached.into_iter().map(|(log_id, batch)| Entry::Batch { log_id, batch }).collect())
         };

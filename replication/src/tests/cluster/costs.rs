@@ -103,7 +103,7 @@ fn costs(nodes: i32, together: usize) -> [usize; 3] {
 #[test]
 fn a_batch_needs_few_wakeups_allocations_and_copies() {
     for (nodes, together, limits) in [
-        (1, 1, [11, 56, 36_000]),
+        (1, 1, [11, 45, 36_000]),
         (1, 5, [4, 21, 26_000]),
         (3, 1, [55, 185, 150_000]),
         (3, 5, [14, 70, 115_000]),
@@ -122,7 +122,9 @@ fn a_follower_gets_tiny_batches_a_few_hundred_at_a_time() {
         let leader = cluster.wait_for_leader(0).await;
         let mut next = leader.log().last_log_id().unwrap().index + 1;
         let end = next + 2000;
-        let results = join_all((next..end).map(|_| leader.append_committed(batch(&["x"])))).await;
+        // The first batch says nothing about the size of the others.
+        leader.append_committed(batch(&[&"x".repeat(BATCH_BYTES)])).await.unwrap();
+        let results = join_all((next + 1..end).map(|_| leader.append_committed(batch(&["x"])))).await;
         assert!(results.iter().all(Result::is_ok));
 
         let mut log = RaftLog::new(Arc::clone(&leader));
