@@ -291,7 +291,7 @@ impl Client {
             groups: vec![listed],
             require_stable: false,
         };
-        let response = self.request_coordinator(group, &request, offset_fetch_error).await?;
+        let response = self.request_coordinator(group, &request, OffsetFetchResponse::first_error).await?;
 
         let mut committed = BTreeMap::new();
         let mut add = |topic: &Arc<str>, partition, offset, metadata: Option<Str>| {
@@ -313,51 +313,5 @@ impl Client {
             }
         }
         Ok(committed)
-    }
-}
-
-/// The first error in the response, or 0. A partition's error counts too, because its offset is then unknown.
-fn offset_fetch_error(response: &OffsetFetchResponse) -> i16 {
-    let mut codes = vec![response.error_code];
-    for topic in &response.topics {
-        codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
-    }
-    for group in &response.groups {
-        codes.push(group.error_code);
-        for topic in &group.topics {
-            codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
-        }
-    }
-    codes.into_iter().find(|code| *code != 0).unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use alluvium_protocol::{
-        ErrorCode,
-        messages::offset_fetch::{
-            OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
-            OffsetFetchResponseTopic, OffsetFetchResponseTopics,
-        },
-    };
-
-    use super::*;
-
-    #[test]
-    fn an_offset_with_an_error_is_not_taken_for_a_missing_one() {
-        let error_code = ErrorCode::UnstableOffsetCommit.number();
-        assert_eq!(offset_fetch_error(&OffsetFetchResponse::default()), 0);
-
-        let failed = OffsetFetchResponsePartition { error_code, ..Default::default() };
-        let partitions = vec![OffsetFetchResponsePartition::default(), failed];
-        let topics = vec![OffsetFetchResponseTopic { partitions, ..Default::default() }];
-        let of_one_group = OffsetFetchResponse { topics, ..Default::default() };
-        assert_eq!(offset_fetch_error(&of_one_group), error_code);
-
-        let partitions = vec![OffsetFetchResponsePartitions { error_code, ..Default::default() }];
-        let topics = vec![OffsetFetchResponseTopics { partitions, ..Default::default() }];
-        let groups = vec![OffsetFetchResponseGroup { topics, ..Default::default() }];
-        let of_groups = OffsetFetchResponse { groups, ..Default::default() };
-        assert_eq!(offset_fetch_error(&of_groups), error_code);
     }
 }

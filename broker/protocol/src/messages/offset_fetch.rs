@@ -98,3 +98,42 @@ message! {
         error_code: i16 = 8..;
     }
 }
+
+impl OffsetFetchResponse {
+    /// The first error code in the response, or 0. A partition's counts too: its offset is then unknown, not missing.
+    pub fn first_error(&self) -> i16 {
+        let mut codes = vec![self.error_code];
+        for topic in &self.topics {
+            codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
+        }
+        for group in &self.groups {
+            codes.push(group.error_code);
+            for topic in &group.topics {
+                codes.extend(topic.partitions.iter().map(|partition| partition.error_code));
+            }
+        }
+        codes.into_iter().find(|code| *code != 0).unwrap_or(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ErrorCode;
+
+    #[test]
+    fn a_partitions_error_fails_the_response() {
+        let error_code = ErrorCode::UnstableOffsetCommit.number();
+        assert_eq!(OffsetFetchResponse::default().first_error(), 0);
+
+        let failed = OffsetFetchResponsePartition { error_code, ..Default::default() };
+        let partitions = vec![OffsetFetchResponsePartition::default(), failed];
+        let topics = vec![OffsetFetchResponseTopic { partitions, ..Default::default() }];
+        assert_eq!(OffsetFetchResponse { topics, ..Default::default() }.first_error(), error_code);
+
+        let partitions = vec![OffsetFetchResponsePartitions { error_code, ..Default::default() }];
+        let topics = vec![OffsetFetchResponseTopics { partitions, ..Default::default() }];
+        let groups = vec![OffsetFetchResponseGroup { topics, ..Default::default() }];
+        assert_eq!(OffsetFetchResponse { groups, ..Default::default() }.first_error(), error_code);
+    }
+}

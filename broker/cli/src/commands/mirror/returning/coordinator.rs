@@ -17,7 +17,7 @@ use alluvium_protocol::{
         find_coordinator::FindCoordinatorRequest,
         metadata::OPERATIONS_NOT_ASKED,
         offset_commit::{OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic},
-        offset_fetch::OffsetFetchRequest,
+        offset_fetch::{OffsetFetchRequest, OffsetFetchResponse},
     },
 };
 use tokio::time::{Instant, sleep};
@@ -60,7 +60,7 @@ impl Group<'_> {
         } else {
             let request =
                 OffsetFetchRequest { group_id: Str::from(self.id), topics: None, ..Default::default() };
-            let response = self.send(&request, 7..=7, |response| response.error_code).await?;
+            let response = self.send(&request, 7..=7, OffsetFetchResponse::first_error).await?;
             for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name);
                 for found in topic.partitions {

@@ -264,7 +264,13 @@ async fn fetch_group(job: &Job<'_>, name: &str, require_stable: bool) -> Result<
 
     let deadline = Instant::now() + RETRY_TIME;
     let response = loop {
-        match job.topics.target.client.request_coordinator(name, &request, first_error).await {
+        match job
+            .topics
+            .target
+            .client
+            .request_coordinator(name, &request, OffsetFetchResponse::first_error)
+            .await
+        {
             Ok(response) => break response,
             Err(failure) => pause_to_retry(job, failure, deadline).await?,
         }
@@ -277,13 +283,6 @@ async fn fetch_group(job: &Job<'_>, name: &str, require_stable: bool) -> Result<
             (partition.partition_index, partition.metadata.as_deref().unwrap_or_default().to_owned())
         })
         .collect())
-}
-
-fn first_error(response: &OffsetFetchResponse) -> i16 {
-    let Some(group) = response.groups.first() else { return 0 };
-    let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
-    let mut codes = partitions.map(|partition| partition.error_code).chain([group.error_code]);
-    codes.find(|code| *code != 0).unwrap_or(0)
 }
 
 /// Rebuilds the checkpoint from the entries of all partitions. `None` if one is missing.
