@@ -1,6 +1,6 @@
 //! Queries on a replica's leadership, membership and applied state, for both leaders and followers.
 
-use std::{cmp, collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
+use std::{cmp, collections::BTreeSet, ops::Range, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use log_store::{ControlEntry, LeaderEpoch, LogId, LogSlice, RecordBatch, ReplicaId, Vote, log::Waiting};
@@ -20,8 +20,10 @@ use crate::{
     tasks,
 };
 
-/// Timeout for confirming leadership with a quorum.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a confirmation of leadership waits for a quorum before it asks again.
+const READ_INDEX_ROUND: Duration = Duration::from_millis(250);
+/// It fails after this many rounds.
+const READ_INDEX_ROUNDS: usize = 6;
 
 /// How far a leader has replicated its log.
 #[derive(Default)]
@@ -111,11 +113,18 @@ impl Partition {
             }
 
             let raft_handle = self.awake().await.ok_or(ReplicationError::NotLeader)?;
-            // Without the timeout, unresponsive replicas could block this forever.
-            match timeout(READ_INDEX_TIMEOUT, raft_handle.ensure_linearizable(ReadPolicy::ReadIndex)).await {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) | Err(_) => Err(ReplicationError::NotLeader),
+            let mut confirmed = pin!(raft_handle.ensure_linearizable(ReadPolicy::ReadIndex));
+            for _ in 0..READ_INDEX_ROUNDS {
+                if let Ok(result) = timeout(READ_INDEX_ROUND, &mut confirmed).await {
+                    return result.map(drop).map_err(|_| ReplicationError::NotLeader);
+                }
+                // A change of the voters discards the heartbeats in flight, and openraft sends no others for this read.
+                if self.is_alone() {
+                    return self.require_serving();
+                }
+                let _ = raft_handle.trigger().heartbeat().await;
             }
+            Err(ReplicationError::NotLeader)
         })
     }
 

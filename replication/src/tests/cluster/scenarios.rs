@@ -699,6 +699,38 @@ fn an_append_costs_one_request_for_each_follower() {
     });
 }
 
+/// A read that waits for followers must not fail because a move removes them meanwhile.
+#[test]
+fn a_leader_confirms_itself_while_its_followers_are_removed() {
+    for seed in 1..=4 {
+        on_virtual_time(async {
+            let cluster = Cluster::found(seed, 3, Mutation::None).await;
+            cluster.network.corrupt_no_frames();
+            let leader = cluster.wait_for_leader(0).await;
+            let topic = leader.topic_id();
+            let leads = |id: &i32| {
+                let node = cluster.members[*id as usize - 1].node.as_ref().unwrap();
+                node.context.replicas.partition(topic, 0).is_some_and(|replica| replica.is_leader())
+            };
+            let to = Some(node_ids((1..=3).find(leads)));
+            let moves = vec![Move { topic, partition: 0, to, pinning: Pinning::Pin }];
+            cluster.elected().await.reassign(moves).await.remove(0).unwrap();
+
+            let mut reads = Vec::new();
+            while !leader.is_alone() {
+                let leader = Arc::clone(&leader);
+                reads.push(tokio::spawn(async move { leader.confirm_leadership().await }));
+                sleep_ms(1).await;
+            }
+            for result in join_all(reads).await {
+                assert!(matches!(result, Ok(Ok(()))), "seed {seed}: {result:?}");
+            }
+            drop(leader);
+            cluster.end().await;
+        });
+    }
+}
+
 /// A stale report of a Raft group's voters happens to match the target of a newer reassignment. Completing that
 /// reassignment now would remove the replicas that hold the records, so the stale report must not complete it.
 #[test]
