@@ -1,6 +1,6 @@
 //! The watch channel for openraft.
 //!
-//! A Raft task publishes its state on seven watch channels in each loop iteration, and so three times per batch. These
+//! A Raft task publishes its state on seven watch channels in each loop iteration, and so twice per batch. These
 //! channels rarely have waiters. tokio's channel shards its waiters over eight locked lists, and each send takes all
 //! eight locks. Sharding pays off with hundreds of waiters, but here it cost 5% of CPU time when producing to many
 //! partitions. `WatchSender` therefore uses a single list.
